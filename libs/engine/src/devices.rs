@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use starling_domain::models::DeviceKind;
@@ -29,6 +30,46 @@ pub struct NotADevice(String);
 pub struct NoSuchDevice {
     wanted: &'static str,
     devices: Vec<Device>,
+}
+
+/// Everything in which runs on a GPU are planned differently from those on a CPU.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DeviceLimits {
+    /// Most tokens in a run of texts, including padding. Longer runs make no text cheaper, and take memory.
+    pub tokens_per_run: usize,
+    /// The fixed cost of a run, as a number of tokens that take the same time.
+    pub run_cost_tokens: usize,
+    /// Most bytes of different callers' texts in one run, about `tokens_per_run`. All of them wait for its end.
+    pub shared_text_bytes: usize,
+    /// Longest time for measuring batch sizes.
+    pub measuring_time: Duration,
+    /// Whether the first run of each batch size is slow, and must not be measured. cuDNN builds a plan in it.
+    pub plans_each_size: bool,
+    /// Most processes of a job, which also has at most one per core.
+    pub job_processes_max: usize,
+    /// Whether a version may use local mode, growing batches and extra instances, none of which knows a GPU's memory.
+    pub adapts_to_load: bool,
+}
+
+impl DeviceLimits {
+    pub const CPU: Self = Self {
+        tokens_per_run: 512,
+        run_cost_tokens: 16,
+        shared_text_bytes: 2 << 10,
+        measuring_time: Duration::from_millis(200),
+        plans_each_size: false,
+        job_processes_max: usize::MAX,
+        adapts_to_load: true,
+    };
+    pub const GPU: Self = Self {
+        tokens_per_run: 8_192,
+        run_cost_tokens: 256,
+        shared_text_bytes: 32 << 10,
+        measuring_time: Duration::from_secs(1),
+        plans_each_size: true,
+        job_processes_max: 1,
+        adapts_to_load: false,
+    };
 }
 
 impl Device {

@@ -151,7 +151,7 @@ impl LocalModel {
                     path: path.to_owned(),
                     options,
                     count_max: processes_max(
-                        runs.div_ceil(threads),
+                        runs.div_ceil(threads).min(first.limits().job_processes_max),
                         process_bytes,
                         crate::memory::memory_bytes(),
                     ),

@@ -10,7 +10,7 @@ use starling_trees::TreeError;
 
 use super::bundle::ModelKind;
 use super::chain::ChainSession;
-use super::devices::Device;
+use super::devices::{Device, DeviceLimits};
 use super::gpu::gpu_context::GpuContext;
 use super::gpu::gpu_options::GpuOptions;
 use super::gpu::tensorrt::EnginePlan;
@@ -319,6 +319,17 @@ impl ModelSession {
         }
     }
 
+    /// Whether ONNX Runtime runs the model, or a part of it, on a GPU.
+    pub(crate) fn has_graph_on_gpu(&self) -> bool {
+        self.gpu.is_some()
+            || matches!(&self.engine, Engine::Chain(chain) if chain.sessions().any(Self::has_graph_on_gpu))
+    }
+
+    pub fn limits(&self) -> DeviceLimits {
+        let uses_gpu = self.has_graph_on_gpu() || self.process().is_some_and(|session| session.uses_gpu);
+        if uses_gpu { DeviceLimits::GPU } else { DeviceLimits::CPU }
+    }
+
     /// The most rows that one run can have, if the engine has a limit.
     pub fn rows_max(&self) -> Option<usize> {
         if let Engine::Onnx(session) = &self.engine { session.rows_max() } else { None }
@@ -563,7 +574,7 @@ impl ModelSession {
 
     /// Most bytes of requests that run together; `None` if only their rows count.
     pub fn shared_bytes_max(&self) -> Option<usize> {
-        self.reads_texts().then_some(TextSession::SHARED_BYTES_MAX)
+        self.reads_texts().then_some(self.limits().shared_text_bytes)
     }
 
     /// Kinds of the outputs, in the model's order.
@@ -680,10 +691,11 @@ impl ModelSession {
 
     /// Runs the model on the filled buffers. Blocking; `stop` ends the run early with an error.
     pub fn run(&mut self, stop: &RunStop) -> Result<RunOutput, RunError> {
+        let limits = self.limits();
         let ran = match &mut self.engine {
             Engine::Chain(chain) => chain.run(stop),
             Engine::Onnx(session) => session.run(stop),
-            Engine::Text(session) => session.run(stop),
+            Engine::Text(session) => session.run(stop, limits),
             Engine::Python(session) => session.run(stop),
             Engine::Remote(session) => session.run(stop),
             Engine::Trees(session) => session.run(stop),

@@ -71,6 +71,15 @@ impl RunTimes {
         Self { times, cut_short: self.cut_short && other.cut_short }
     }
 
+    /// If a size has failed after smaller ones have run, the choice is among those.
+    pub(crate) fn with_failed_size(mut self, rows: Option<usize>) -> Self {
+        if let Some(rows) = rows.filter(|rows| *rows > 1) {
+            self.times.truncate(rows.ilog2() as usize);
+            self.cut_short = false;
+        }
+        self
+    }
+
     /// The times of a model that could not be measured.
     pub(crate) fn unknown() -> Self {
         Self { times: Vec::new(), cut_short: true }
@@ -248,5 +257,12 @@ mod tests {
         let times = measured(&[10, 20, 40]);
         let micros = [0, 1, 2, 3, 4, 5].map(|rows| times.of(rows).map(|time| time.as_micros()));
         assert_eq!(micros, [Some(10), Some(10), Some(20), Some(40), Some(40), None]);
+    }
+
+    #[test]
+    fn a_size_that_has_failed_is_never_chosen() {
+        let times = RunTimes::measure(ROWS_MAX, |rows| (rows < 4).then_some(Duration::from_millis(5)));
+        assert_eq!(times.best().rows, UNMEASURED_ROWS);
+        assert_eq!(times.with_failed_size(Some(4)).best().rows, 2);
     }
 }

@@ -60,10 +60,6 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
         let options = plan.session_options(device);
         let mut session = plan.open(&options)?;
         check_names(&plan, &session)?;
-        if device.is_gpu() {
-            // The first run on a GPU chooses its kernels, which would take all the time for measuring.
-            warm_up_another(&mut session, 1, plan.max_run_time());
-        }
         let times = warm_up(&mut session, plan.batching(), plan.max_run_time());
         match session.loss() {
             Some(reason) => Err(reason),
@@ -108,6 +104,7 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
     plan.unbatched = notice.map(|notice| Unbatched { notice, measured_rows: best.rows });
     let local_rows = max_batch(&plan, short.unwrap_or(best).rows);
     let file_bytes = || ModelFiles::at(&plan.file).and_then(|files| files.size_bytes()).unwrap_or(u64::MAX);
+    let adapts_to_load = session.limits().adapts_to_load;
     let facts = ModeInput {
         one_row: times.one_row(),
         full_batch: times.of(local_rows).filter(|_| short.is_some()),
@@ -115,7 +112,7 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
         shared: on_a_core.is_some(),
         // A core would only wait for the process of a Python model, or for a service.
         cores: if plan.kind.needs_python() || plan.kind == ModelKind::Remote { 0 } else { plan.cores },
-        on_gpu: device.is_gpu(),
+        on_gpu: !adapts_to_load,
     };
     let mode = choose(&plan.settings, facts);
     (plan.process_bytes, plan.native_bytes) = (session.process_bytes().unwrap_or(0), session.native_bytes());
@@ -129,13 +126,12 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
     let may_grow = plan.batching()
         && plan.settings.max_batch == 0
         && mode == Mode::Dedicated
-        && !device.is_gpu()
+        && adapts_to_load
         && session.shared_bytes_max().is_none();
     let measured = times.one_row().zip(times.largest()).filter(|_| may_grow);
     let run_cost =
         measured.map(|(one_row, largest)| RunCost::new(max_batch, one_row, largest, plan.max_run_time()));
-    plan.may_add_instances =
-        session.is_stateless_process() && plan.settings.instances == 0 && !device.is_gpu();
+    plan.may_add_instances = session.is_stateless_process() && plan.settings.instances == 0 && adapts_to_load;
     let is_onnx = plan.kind == ModelKind::Onnx;
     let example = is_onnx.then(|| category_rows::example(&plan.file, session.declared())).flatten();
     Ok(Opened { plan, session, device, max_batch, run_cost, lanes, one_row: times.one_row(), example })

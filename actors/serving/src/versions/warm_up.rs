@@ -3,14 +3,13 @@
 use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
+use starling_engine::run_error::RunError;
 use starling_engine::run_stop::RunStop;
 use starling_engine::session::ModelSession;
 use starling_engine::time_limit::with_time_limit;
 
 use crate::scheduling::batch_size::{NATIVE_ROWS_MAX, ROWS_MAX, RunTimes, SHORT_RUN};
 
-/// Longest time for measuring, by the same clock as the runs.
-const MEASURING_TIME_MAX: Duration = Duration::from_millis(200);
 /// Short runs for each size and pass. Only the best run counts, because the others were disturbed.
 const RUNS_PER_SIZE: usize = 3;
 /// Measurements of all sizes, if there is time.
@@ -18,22 +17,28 @@ const PASSES: usize = 4;
 
 /// Runs the session a few times, so that the first request finds it warm. Returns how long runs take (without
 /// `batching`, only for one row). If a model refuses made-up rows, it stays cold. Blocking, for
-/// `max_run_time` at most.
+/// `max_run_time` at most; on a GPU that limit applies to each size.
 pub(crate) fn warm_up(session: &mut ModelSession, batching: bool, max_run_time: Duration) -> RunTimes {
-    let mut is_warm = false;
     let rows_max = if session.native_bytes().is_some() { NATIVE_ROWS_MAX } else { ROWS_MAX };
-    let measured = with_time_limit(max_run_time, |stop| {
-        let clock = Clock::of(session);
-        let give_up_at = clock.now() + MEASURING_TIME_MAX;
-        let mut pass = || {
-            RunTimes::measure(if batching { rows_max } else { 1 }, |rows| {
-                best_run(session, rows, stop, clock, give_up_at, &mut is_warm)
-            })
-        };
-        let first = pass();
-        (1..PASSES).fold(first, |best, _| best.at_best(pass()))
-    });
+    let rows_max = if batching { rows_max } else { 1 };
+    let limits = session.limits();
+    let clock = Clock::of(session);
+    let give_up_at = clock.now() + limits.measuring_time;
+    let mut timer = RunTimer { session, clock, give_up_at, warm_rows: 0, failed_rows: None };
+    if limits.plans_each_size {
+        let times = in_passes(rows_max, |rows| {
+            with_time_limit(max_run_time, |stop| timer.best_planned_run(rows, stop))?
+        });
+        return times.with_failed_size(timer.failed_rows);
+    }
+    let measured =
+        with_time_limit(max_run_time, |stop| in_passes(rows_max, |rows| timer.best_run(rows, stop)));
     measured.unwrap_or_else(RunTimes::unknown)
+}
+
+fn in_passes(rows_max: usize, mut measure: impl FnMut(usize) -> Option<Duration>) -> RunTimes {
+    let first = RunTimes::measure(rows_max, &mut measure);
+    (1..PASSES).fold(first, |best, _| best.at_best(RunTimes::measure(rows_max, &mut measure)))
 }
 
 /// Warms a session that is like one already measured, with one row and with `rows`. Blocking, for
@@ -48,32 +53,60 @@ pub(crate) fn warm_up_another(session: &mut ModelSession, rows: usize, max_run_t
     });
 }
 
-fn best_run(
-    session: &mut ModelSession,
-    rows: usize,
-    stop: &RunStop,
+struct RunTimer<'a> {
+    session: &'a mut ModelSession,
     clock: Clock,
     give_up_at: Duration,
-    is_warm: &mut bool,
-) -> Option<Duration> {
-    let mut best = None;
-    for _ in 0..RUNS_PER_SIZE {
+    /// The largest size that has run.
+    warm_rows: usize,
+    /// The size that has failed, and not because of its made-up values.
+    failed_rows: Option<usize>,
+}
+
+impl RunTimer<'_> {
+    fn run(&mut self, rows: usize, stop: &RunStop) -> Option<Duration> {
         // A run uses up its rows.
-        session.fill_with_samples(0..rows);
-        let began = clock.now();
-        if began >= give_up_at {
-            break;
+        self.session.fill_with_samples(0..rows);
+        let started = self.clock.now();
+        match self.session.run(stop) {
+            Ok(_) => {
+                self.warm_rows = self.warm_rows.max(rows);
+                return Some(self.clock.now().saturating_sub(started));
+            }
+            Err(RunError::Failed(_)) => self.failed_rows = Some(rows),
+            Err(_) => {}
         }
-        session.run(stop).ok()?;
-        let is_cold = !std::mem::replace(is_warm, true);
-        let took = clock.now().saturating_sub(began);
-        best = Some(best.map_or(took, |best: Duration| best.min(took)));
-        // The next pass repeats a long run, so that the time is enough for all sizes. The very first run is cold.
-        if took > SHORT_RUN && !is_cold {
-            break;
-        }
+        None
     }
-    best
+
+    /// Like [`Self::best_run`], but the first run of a size does not count.
+    fn best_planned_run(&mut self, rows: usize, stop: &RunStop) -> Option<Duration> {
+        if self.failed_rows == Some(rows) || self.clock.now() >= self.give_up_at {
+            return None;
+        }
+        if rows > self.warm_rows {
+            let planning = self.run(rows, stop)?;
+            self.give_up_at += planning;
+        }
+        self.best_run(rows, stop)
+    }
+
+    fn best_run(&mut self, rows: usize, stop: &RunStop) -> Option<Duration> {
+        let mut best = None;
+        for _ in 0..RUNS_PER_SIZE {
+            if self.clock.now() >= self.give_up_at {
+                break;
+            }
+            let is_cold = self.warm_rows == 0;
+            let took = self.run(rows, stop)?;
+            best = Some(best.map_or(took, |best: Duration| best.min(took)));
+            // The next pass repeats a long run, so that the time is enough for all sizes. The very first run is cold.
+            if took > SHORT_RUN && !is_cold {
+                break;
+            }
+        }
+        best
+    }
 }
 
 #[derive(Debug, Clone, Copy)]

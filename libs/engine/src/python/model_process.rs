@@ -108,6 +108,12 @@ impl ModelProcess {
         }
     }
 
+    /// Whether the process has loaded NVIDIA's driver. Blocking.
+    pub(super) fn has_loaded_cuda(&self) -> bool {
+        let maps = std::fs::read(format!("/proc/{}/maps", self.group.as_raw_pid())).unwrap_or_default();
+        String::from_utf8_lossy(&maps).contains("/libcuda.so")
+    }
+
     /// Reason why the process has ended; `None` while it lives.
     pub(super) fn ending(&self) -> Option<String> {
         self.fate.state.lock().ending.clone()

@@ -31,6 +31,8 @@ use crate::{EngineContext, message_tensors};
 /// One model. Call `fill` first, then `run`.
 pub(crate) struct PythonSession {
     pub description: Description,
+    /// A node with a GPU offers it to every Python model, and most do not use it.
+    pub uses_gpu: bool,
     process: Arc<ModelProcess>,
     socket: BufReader<UnixStream>,
     memory: SharedMemory,
@@ -68,7 +70,7 @@ impl PythonSession {
 
     /// `sample` is the frame with the rows of the sample.
     pub(super) fn new(started: Starting, description: Description, sample: &[u8]) -> Result<Self, String> {
-        let Starting { process, socket, memory, exceptions, .. } = started;
+        let Starting { process, socket, memory, exceptions, sees_gpu, .. } = started;
         let Signature { inputs, outputs, .. } = &description.declared;
         let (sample, _) = columns(&memory, &Vec::from_iter(inputs), sample)?;
         if !inputs.iter().zip(&sample).all(|(spec, column)| spec.optional || column.rows() > Some(0)) {
@@ -79,6 +81,7 @@ impl PythonSession {
             output_kinds: vec![OutputKind::Tensor; outputs.len()],
             extras: RunExtras::default(),
             wrong_input: None,
+            uses_gpu: sees_gpu && process.has_loaded_cuda(),
             only_request: None,
             exceptions,
             description,

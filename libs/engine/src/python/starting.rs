@@ -63,6 +63,7 @@ pub(crate) struct Starting {
     pub(super) socket: BufReader<UnixStream>,
     pub(super) memory: SharedMemory,
     pub(super) exceptions: ExceptionLog,
+    pub(super) sees_gpu: bool,
     /// The folder into which the runner exports.
     folder: PathBuf,
     /// Set if the model is to be exported: a hash of its files and of the installed packages. The process has then
@@ -110,8 +111,15 @@ impl Starting {
         })?;
         let (socket, exceptions) =
             (BufReader::new(socket), ExceptionLog::new(runtime.log.version().cloned()));
-        let mut starting =
-            Self { process, socket, memory, exceptions, folder: folder_path, fingerprint: None };
+        let mut starting = Self {
+            process,
+            socket,
+            memory,
+            exceptions,
+            sees_gpu: options.device.is_gpu(),
+            folder: folder_path,
+            fingerprint: None,
+        };
         starting.limit_reads(Some(LOAD_TIME_MAX))?;
         if exports_plan {
             starting.fingerprint = Some(starting.read()?);

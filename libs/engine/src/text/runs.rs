@@ -1,15 +1,10 @@
 //! Divides texts into runs. A run takes as long as its longest text times their number, so texts of like
 //! length run together.
 
-/// Most tokens in a run on a CPU, with those that fill up shorter texts. Longer runs make no text cheaper,
-/// and take memory.
-pub(super) const TOKENS_MAX: usize = 512;
-
-/// Fixed cost of a run, as a number of tokens that take the same time.
-const RUN_COST_TOKENS: usize = 16;
+use crate::devices::DeviceLimits;
 
 /// Returns the places of the texts in each run. A text that is too long for any run runs alone.
-pub(super) fn plan(lengths: &[usize], tokens_max: usize) -> Vec<Vec<usize>> {
+pub(super) fn plan(lengths: &[usize], limits: &DeviceLimits) -> Vec<Vec<usize>> {
     let mut indexes: Vec<usize> = (0..lengths.len()).collect();
     indexes.sort_by_key(|index| lengths[*index]);
     let mut runs: Vec<Vec<usize>> = Vec::new();
@@ -17,7 +12,8 @@ pub(super) fn plan(lengths: &[usize], tokens_max: usize) -> Vec<Vec<usize>> {
         let length = lengths[index];
         let is_cheaper_in = |run: &[usize]| {
             let longer_by = run.last().map_or(0, |last| length - lengths[*last]);
-            (run.len() + 1) * length <= tokens_max && run.len() * longer_by <= RUN_COST_TOKENS
+            (run.len() + 1) * length <= limits.tokens_per_run
+                && run.len() * longer_by <= limits.run_cost_tokens
         };
         match runs.last_mut() {
             Some(run) if is_cheaper_in(run) => run.push(index),
@@ -43,7 +39,11 @@ mod tests {
             (&[5, 4], 0, vec![vec![1], vec![0]]),
             (&[], 512, vec![]),
         ] {
-            assert_eq!(plan(lengths, tokens_max), expected, "{lengths:?}");
+            assert_eq!(
+                plan(lengths, &DeviceLimits { tokens_per_run: tokens_max, ..DeviceLimits::CPU }),
+                expected,
+                "{lengths:?}"
+            );
         }
     }
 }

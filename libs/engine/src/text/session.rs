@@ -19,6 +19,7 @@ use super::tokenizer::{TextTokenizer, TokenizedText};
 use super::{encoder, fields, runs};
 use crate::EngineContext;
 use crate::bundle::{TextFiles, quantises_while_running};
+use crate::devices::DeviceLimits;
 use crate::onnx::onnx_session::OnnxSession;
 use crate::onnx::output_kind::OutputKind;
 use crate::run_error::RunError;
@@ -56,8 +57,8 @@ struct TextModel {
     correction: Option<&'static str>,
     /// Token that fills up shorter texts.
     filling: i64,
-    /// Most tokens in a run; 0 if each text runs alone.
-    tokens_per_run: usize,
+    /// False if the texts of one run would change each other's answers.
+    shares_runs: bool,
     declared: Signature,
     kinds: Vec<OutputKind>,
     /// Counts texts that were longer than the model reads.
@@ -73,10 +74,6 @@ struct TextRow {
 }
 
 impl TextSession {
-    /// Size of the texts of different callers in one run: about 512 tokens. All of them wait for its end, and
-    /// more would hardly make it cheaper for each.
-    pub(crate) const SHARED_BYTES_MAX: usize = 2_048;
-
     /// Loads a model from its folder, or from a graph in the folder `onnx` of it. Blocking.
     pub(crate) fn open(
         runtime: &EngineContext,
@@ -100,21 +97,21 @@ impl TextSession {
             );
         }
         let without_path = |reason: String| reason.replace(&*files.folder.to_string_lossy(), "the folder");
-        let (session, tokens_per_run) = match &files.graph {
+        let (session, quantises) = match &files.graph {
             Some(graph) => {
                 let quantises = quantises_while_running(&graph.model).map_err(|error| error.to_string())?;
                 let session = options.open(runtime, &graph.model).map_err(without_path)?;
-                (session, if quantises { 0 } else { runs::TOKENS_MAX })
+                (session, quantises)
             }
             None => {
                 let graph = encoder::write(&folder)?;
                 let session = options.open_graph(runtime, &graph.bytes, &graph.weights_folder);
-                (session.map_err(without_path)?, runs::TOKENS_MAX)
+                (session.map_err(without_path)?, false)
             }
         };
         let graph = OnnxSession::around(session, options.may_be_shared(runtime))?;
         let mut model = TextModel::open(runtime, &folder, graph.declared())?;
-        model.tokens_per_run = model.tokens_per_run.min(tokens_per_run);
+        model.shares_runs &= !quantises;
         model.texts_cut = runtime.texts_cut.clone();
         Ok(Self { graph, model: Arc::new(model), rows: Ok(Vec::new()) })
     }
@@ -165,9 +162,10 @@ impl TextSession {
 
     /// Answers the texts in their order. They run in several runs of the graph, so that texts of like length
     /// run together. Blocking.
-    pub(crate) fn run(&mut self, stop: &RunStop) -> Result<RunOutput, RunError> {
+    pub(crate) fn run(&mut self, stop: &RunStop, limits: DeviceLimits) -> Result<RunOutput, RunError> {
         let Self { graph, model, rows } = self;
         let rows = rows.as_ref().map_err(|reason| RunError::Invalid(reason.clone().into()))?;
+        let limits = if model.shares_runs { limits } else { DeviceLimits { tokens_per_run: 0, ..limits } };
         let mut vectors = vec![Vec::new(); rows.len()];
         let mut began = None;
         for (rows, vectors) in rows.chunks(TEXTS_TOGETHER_MAX).zip(vectors.chunks_mut(TEXTS_TOGETHER_MAX)) {
@@ -176,7 +174,7 @@ impl TextSession {
                 texts.map_err(|why| RunError::Invalid(Reason::quoting("a text cannot be read", why)))?;
             began.get_or_insert_with(Instant::now);
             let lengths: Vec<usize> = texts.iter().map(|text| text.ids.len()).collect();
-            for indexes in runs::plan(&lengths, model.tokens_per_run) {
+            for indexes in runs::plan(&lengths, &limits) {
                 let together: Vec<&TokenizedText> = indexes.iter().map(|index| &texts[*index]).collect();
                 graph.fill(&[Arc::new(feeds::request(&model.feeds, &together, model.filling))]);
                 let ran = graph.run(stop)?;
@@ -267,7 +265,7 @@ impl TextModel {
         Ok(Self {
             tokenizer,
             head,
-            tokens_per_run: if can_pad { runs::TOKENS_MAX } else { 0 },
+            shares_runs: can_pad,
             feeds,
             vocabulary: config.vocab_size.filter(|_| folder.files.graph.is_none()),
             correction: corrections.into_iter().find_map(|(applies, reason)| applies.then_some(reason)),
