@@ -482,8 +482,13 @@ impl LocalModel {
         session.fill(requests);
         let ran = session.run(&self.stop);
         let has_raised = ran.is_err() && session.has_process() && session.loss().is_none();
+        let has_several_rows = requests.iter().map(|request| request.rows).sum::<usize>() > 1;
         let is_replaced = self.sessions.give_back(session);
         Some(match ran {
+            // The scorer halves a refused run. A single row is not to blame, so it fails the job.
+            Err(error) if error.lacks_memory() => {
+                Err(if has_several_rows { RunError::Invalid(error.into_reason()) } else { error })
+            }
             // Rows that raise any exception or end the process are found like those that the model refuses.
             Err(RunError::Failed(reason)) if has_raised || is_replaced => Err(RunError::Invalid(reason)),
             ran => ran,

@@ -52,8 +52,21 @@ const ITS_REASON: &str = "Status Message: ";
 const GUARD_NAME: &str = "Name:'starling: ";
 /// Causes that lie outside the request. If an operator fails for any other reason, its inputs caused the
 /// failure, because everything else in a model is the same in every run.
-const BEYOND_THE_REQUEST: [&str; 6] =
-    ["terminate flag", "allocate memory", "bad_alloc", "CUDA", "CUBLAS", "CUDNN"];
+const BEYOND_THE_REQUEST: [&str; 7] =
+    ["terminate flag", "bad_alloc", "CUDA", "CUBLAS", "CUDNN", "cuDNN", "TensorRT EP"];
+/// The runtime's words for a lack of memory, each with the remedy. The first means the limit of a version's arena.
+const MEMORY_ERRORS: [(&str, &str); 4] = [
+    (
+        "Available memory of",
+        "raise the version's gpuMemory (--gpu-memory), or lower its maxBatch (--max-batch)",
+    ),
+    ("allocate memory", FREE_MEMORY),
+    ("out of memory", FREE_MEMORY),
+    ("_ALLOC_FAILED", FREE_MEMORY),
+];
+const FREE_MEMORY: &str =
+    "lower the version's maxBatch (--max-batch), or on a GPU limit other versions by --gpu-memory";
+const LACKS_MEMORY: &str = "ONNX Runtime is out of memory";
 
 impl RunError {
     pub fn into_reason(self) -> Reason {
@@ -84,7 +97,22 @@ impl RunError {
         self
     }
 
+    /// Whether ONNX Runtime had too little memory for the run, so that fewer rows may succeed.
+    pub(crate) fn lacks_memory(&self) -> bool {
+        matches!(self, Self::Failed(reason) if reason.to_string().contains(LACKS_MEMORY))
+    }
+
     fn of_runtime(code: ErrorCode, text: &str) -> Self {
+        let error = Self::by_operator(code, text);
+        match MEMORY_ERRORS.iter().find(|(words, _)| text.contains(words)) {
+            Some((_, remedy)) => {
+                Self::Failed(Reason::quoting(LACKS_MEMORY, error).map(|text| format!("{text}; {remedy}")))
+            }
+            None => error,
+        }
+    }
+
+    fn by_operator(code: ErrorCode, text: &str) -> Self {
         // If operators are nested, the innermost one has failed.
         let operator = text.rsplit_once(OPERATOR_FAILED).map(|(_, operator)| operator);
         let reason = |text| Reason::quoting("ONNX Runtime has reported an error", readable(text));
@@ -191,7 +219,7 @@ mod tests {
         let failed = [
             (
                 "Non-zero status code returned while running ConstantOfShape node. Name:'' Status Message: /onnxruntime_src/onnxruntime/core/framework/bfc_arena.cc:360 void* onnxruntime::BFCArena::AllocateRawInternal(size_t, bool, onnxruntime::Stream*) Failed to allocate memory for requested buffer of size 4503599627370496\n",
-                "Failed to allocate memory for requested buffer of size 4503599627370496 (operator ConstantOfShape)",
+                "Failed to allocate memory for requested buffer of size 4503599627370496 (operator ConstantOfShape); lower the version's maxBatch (--max-batch), or on a GPU limit other versions by --gpu-memory",
             ),
             (
                 "Exiting due to terminate flag being set to true.",
@@ -204,6 +232,25 @@ mod tests {
                 matches!(&error, RunError::Failed(reason) if reason.with_quotation() == expected),
                 "{error:?}"
             );
+        }
+    }
+
+    #[test]
+    fn a_lack_of_memory_is_not_the_callers_fault_and_names_the_option() {
+        let error = |cause: &str| {
+            RunError::of_runtime(
+                ErrorCode::InvalidArgument,
+                &format!("{OPERATOR_FAILED}Conv node. {ITS_REASON}{cause}"),
+            )
+        };
+        for cause in
+            ["Available memory of 0 is smaller than requested bytes of 256", "CUDA failure 2: out of memory"]
+        {
+            assert!(error(cause).lacks_memory(), "{cause}");
+            assert!(error(cause).into_reason().to_string().contains("--gpu-memory"), "{cause}");
+        }
+        for cause in ["cuDNN is unavailable", "TensorRT EP failed to create an engine"] {
+            assert!(matches!(error(cause), RunError::Failed(_)) && !error(cause).lacks_memory(), "{cause}");
         }
     }
 }

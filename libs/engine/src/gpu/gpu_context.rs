@@ -50,7 +50,7 @@ pub(crate) struct GpuContext {
 impl GpuContext {
     /// The error of a run may quote a request, so only a probe of our own decides. Blocking.
     pub(crate) fn check_after(&self, error: &RunError) {
-        if !matches!(error, RunError::Failed(_)) || loss().is_some() {
+        if !matches!(error, RunError::Failed(_)) || error.lacks_memory() || loss().is_some() {
             return;
         }
         let Some(_only_probe) = PROBING.try_lock() else { return };

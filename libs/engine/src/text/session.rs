@@ -163,6 +163,15 @@ impl TextSession {
     /// Answers the texts in their order. They run in several runs of the graph, so that texts of like length
     /// run together. Blocking.
     pub(crate) fn run(&mut self, stop: &RunStop, limits: DeviceLimits) -> Result<RunOutput, RunError> {
+        match self.run_within(stop, limits) {
+            Err(error) if error.lacks_memory() && limits != DeviceLimits::CPU => {
+                self.run_within(stop, DeviceLimits::CPU)
+            }
+            result => result,
+        }
+    }
+
+    fn run_within(&mut self, stop: &RunStop, limits: DeviceLimits) -> Result<RunOutput, RunError> {
         let Self { graph, model, rows } = self;
         let rows = rows.as_ref().map_err(|reason| RunError::Invalid(reason.clone().into()))?;
         let limits = if model.shares_runs { limits } else { DeviceLimits { tokens_per_run: 0, ..limits } };
