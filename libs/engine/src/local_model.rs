@@ -73,6 +73,7 @@ pub struct LocalModel {
     sessions: SessionPool,
 }
 
+const FIRST_RUN_TIME_MAX: Duration = Duration::from_mins(1);
 const LEFT_OUT_MAX: usize = 16;
 /// Most requests in one run. More requests gain nothing, and large inputs take memory.
 const REQUESTS_TOGETHER_MAX: usize = 64;
@@ -167,6 +168,10 @@ impl LocalModel {
                 (options, first, None)
             }
         };
+        // TensorRT would build an engine for that one row.
+        if is_chain || !matches!(options.device, Device::TensorRt(_)) {
+            first.try_on_gpu(runtime, path, FIRST_RUN_TIME_MAX)?;
+        }
         let may_run_together = first.remote().is_none()
             && signature::declares_one_answer(&first)
             && trial::run(&mut first, &[], false).influence == RowInfluence::Absent;

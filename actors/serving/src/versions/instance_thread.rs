@@ -151,6 +151,9 @@ impl InstanceThread {
         let _at_work = self.version.suspect.is_working();
         let opened = catch_unwind(AssertUnwindSafe(|| {
             let mut session = plan.open(&options)?;
+            session
+                .try_on_gpu(&plan.runtime, &plan.file, plan.max_run_time())
+                .map_err(|error| error.to_string())?;
             if options.device.is_gpu() {
                 warm_up_another(&mut session, self.version.max_batch, plan.max_run_time());
             }

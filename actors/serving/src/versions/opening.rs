@@ -60,6 +60,9 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
         let options = plan.session_options(device);
         let mut session = plan.open(&options)?;
         check_names(&plan, &session)?;
+        session
+            .try_on_gpu(&plan.runtime, &plan.file, plan.max_run_time())
+            .map_err(|error| error.to_string())?;
         let times = warm_up(&mut session, plan.batching(), plan.max_run_time());
         match session.loss() {
             Some(reason) => Err(reason),
