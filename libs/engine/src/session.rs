@@ -645,6 +645,11 @@ impl ModelSession {
         self.process()?.loss()
     }
 
+    /// Whether the last run has destroyed the CUDA context of a Python model. That is a [`Self::loss`] too.
+    pub fn has_lost_gpu(&self) -> bool {
+        self.process().is_some_and(|session| session.has_lost_gpu)
+    }
+
     pub fn has_process(&self) -> bool {
         self.process().is_some()
     }

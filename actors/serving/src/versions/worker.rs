@@ -77,6 +77,7 @@ impl BatchWorker<'_> {
             };
             let began = Instant::now();
             match self.serve(jobs) {
+                BatchOutcome::Answered(_) if self.session.has_lost_gpu() => return StopReason::ForGood,
                 BatchOutcome::Answered(measured) => {
                     self.version.record_run(began.elapsed(), measured);
                     // No request follows a probe. A node that loads many versions would pile up threads.
@@ -101,7 +102,10 @@ impl BatchWorker<'_> {
             return BatchOutcome::NotBegun(jobs);
         }
         let groups = self.run(&requests, taken);
-        if groups.iter().any(|group| group.outcome.is_err()) && self.session.loss().is_some() {
+        // A retry of that request would break the next process too.
+        let is_to_blame = requests.len() == 1 && self.session.has_lost_gpu();
+        if !is_to_blame && groups.iter().any(|group| group.outcome.is_err()) && self.session.loss().is_some()
+        {
             // The instance ends as well, and passes the requests on.
             return BatchOutcome::Closed;
         }

@@ -28,11 +28,18 @@ use crate::tensor::columns_out::OutputColumn;
 use crate::tensor::scores;
 use crate::{EngineContext, message_tensors};
 
+/// An error with one of these words may have destroyed the CUDA context, after which every call of CUDA fails.
+const CUDA_WORDS: [&str; 4] = ["CUDA", "cudaError", "CUBLAS", "cuDNN"];
+const CONTEXT_LOST: &str = "its process has lost its CUDA context, and fails on its own sample";
+
 /// One model. Call `fill` first, then `run`.
 pub(crate) struct PythonSession {
     pub description: Description,
     /// A node with a GPU offers it to every Python model, and most do not use it.
     pub uses_gpu: bool,
+    sees_gpu: bool,
+    /// The process lives on, so that the run's request can get its error. Dropping the session ends it.
+    pub has_lost_gpu: bool,
     process: Arc<ModelProcess>,
     socket: BufReader<UnixStream>,
     memory: SharedMemory,
@@ -81,6 +88,8 @@ impl PythonSession {
             output_kinds: vec![OutputKind::Tensor; outputs.len()],
             extras: RunExtras::default(),
             wrong_input: None,
+            sees_gpu,
+            has_lost_gpu: false,
             uses_gpu: sees_gpu && process.has_loaded_cuda(),
             only_request: None,
             exceptions,
@@ -128,12 +137,12 @@ impl PythonSession {
     ) -> Result<RunOutput, RunError> {
         self.fill(std::slice::from_ref(request));
         (self.extras.is_quiet, self.only_request) = (true, None);
-        self.run(stop)
+        self.call(stop, &mut None)
     }
 
     /// Reason why the process has ended; `None` while it lives.
     pub(crate) fn loss(&self) -> Option<String> {
-        self.process.ending()
+        self.process.ending().or_else(|| self.has_lost_gpu.then(|| CONTEXT_LOST.to_owned()))
     }
 
     /// Memory that the process takes.
@@ -213,6 +222,25 @@ impl PythonSession {
 
     /// Runs the model on the contents. Blocking.
     pub(crate) fn run(&mut self, stop: &RunStop) -> Result<RunOutput, RunError> {
+        if self.has_lost_gpu {
+            return Err(RunError::Failed(CONTEXT_LOST.into()));
+        }
+        let mut traceback = None;
+        self.call(stop, &mut traceback).map_err(|error| {
+            let names_cuda = |text: &str| CUDA_WORDS.iter().any(|word| text.contains(word));
+            let is_suspect = self.sees_gpu
+                && (names_cuda(&error.to_string()) || traceback.as_deref().is_some_and(names_cuda));
+            let error = self.with_traceback(error, traceback);
+            // The error may only quote a request, so the sample decides.
+            if is_suspect {
+                self.has_lost_gpu = self.try_rows(&Arc::new(self.sample()), stop).is_err();
+            }
+            error
+        })
+    }
+
+    /// Sets `traceback` if the model raises an exception.
+    fn call(&mut self, stop: &RunStop, traceback: &mut Option<String>) -> Result<RunOutput, RunError> {
         if let Some(reason) = &self.wrong_input {
             return Err(RunError::WrongInput(reason.clone().into()));
         }
@@ -223,21 +251,21 @@ impl PythonSession {
         let requests = self.memory.write(inputs).map_err(failed)?;
         let began = Instant::now();
         let process = Arc::clone(&self.process);
-        let (mut traceback, mut extra_names) = (None, Vec::new());
+        let mut extra_names = Vec::new();
         let reply = stop.run_in(&process, || -> io::Result<Result<Vec<u8>, RunError>> {
             self.socket.get_mut().write_all(&wire::run_frame(&requests, &self.extras))?;
             loop {
                 match wire::read_reply(&mut self.socket)? {
                     Reply::Answer(contents) => return Ok(Ok(contents)),
                     Reply::Error(error) => return Ok(Err(error)),
-                    Reply::Traceback(text) => traceback = Some(text),
+                    Reply::Traceback(text) => *traceback = Some(text),
                     Reply::ExtraNames(names) => extra_names = names,
                 }
             }
         });
         let ended = Instant::now();
         let contents = match reply {
-            Some(Ok(reply)) => reply.map_err(|error| self.with_traceback(error, traceback))?,
+            Some(Ok(reply)) => reply?,
             Some(Err(_)) => return Err(RunError::Failed(self.process.end().into())),
             None => return Err(RunError::Failed("runs were ended".into())),
         };
