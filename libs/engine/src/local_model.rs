@@ -161,7 +161,8 @@ impl LocalModel {
                 (options, first, Some(processes))
             }
             None => {
-                let device = if inspected.is_compiled() { Device::Cpu } else { device };
+                let device =
+                    if inspected.is_compiled() || runtime.prefers_cpu(path) { Device::Cpu } else { device };
                 drop(inspected);
                 let options = SessionOptions { device, ..SessionOptions::INSPECTION };
                 let first = ModelSession::open(runtime, path, &options)?;

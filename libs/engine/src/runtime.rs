@@ -28,6 +28,8 @@ use super::signature::{self, Inspection};
 use crate::chain::PicklesInChain;
 use crate::gpu::gpu_options::GpuOptions;
 use crate::gpu::tensorrt::{EnginePlan, RunRows};
+use crate::native::onnx::ENSEMBLE;
+use crate::onnx::onnx_messages::has_operator;
 use crate::process_groups::ProcessGroups;
 use crate::python::{OpenError, Starting};
 use crate::remote::RemoteServices;
@@ -275,6 +277,15 @@ impl EngineContext {
             (ModelKind::Trees | ModelKind::Remote, _) => &[Device::Cpu],
             _ => self.devices(),
         }
+    }
+
+    /// Whether a version that may use any device belongs on the CPU, because CUDA has no kernels for trees. Blocking.
+    pub fn prefers_cpu(&self, path: &Path) -> bool {
+        self.devices().contains(&Device::Cpu)
+            && self.devices().iter().any(|device| device.is_gpu())
+            && matches!(ModelKind::of(path), Ok(ModelKind::Onnx))
+            && GpuOptions::read(path).is_ok_and(|options| options.is_empty())
+            && has_operator(path, ENSEMBLE)
     }
 
     /// The GPUs that ONNX Runtime or Python models use.

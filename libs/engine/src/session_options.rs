@@ -10,6 +10,7 @@ use ort::session::builder::SessionBuilder;
 use super::devices::Device;
 use super::gpu::cuda_libraries;
 use crate::EngineContext;
+use crate::bundle::external_data::has_fp16_convolution;
 
 const CUDA_LIBRARY: &str = "libonnxruntime_providers_cuda.so";
 const TENSORRT_LIBRARY: &str = "libonnxruntime_providers_tensorrt.so";
@@ -44,7 +45,9 @@ impl SessionOptions {
     pub(crate) fn open(&self, runtime: &EngineContext, file: &Path) -> Result<Session, String> {
         let mut builder = self.builder(runtime).map_err(|error| error.to_string())?;
         builder = with_custom_operators(builder, runtime)?;
-        builder = with_device(builder, runtime, self.device)?;
+        // Without TF32, the runtime's convolution avoids the tensor cores for every type. TF32 is as precise as FP16.
+        let tf32 = runtime.cuda_tf32() || self.device.is_gpu() && has_fp16_convolution(file);
+        builder = with_device(builder, runtime, self.device, tf32)?;
         builder.commit_from_file(file).map_err(|error| match error.to_string() {
             message if message.contains("is not a registered function/op") => {
                 format!(
@@ -64,7 +67,7 @@ impl SessionOptions {
         folder: &Path,
     ) -> Result<Session, String> {
         let builder = self.builder(runtime).map_err(|error| error.to_string())?;
-        let builder = with_device(builder, runtime, self.device)?;
+        let builder = with_device(builder, runtime, self.device, runtime.cuda_tf32())?;
         let mut builder = builder
             .with_config_entry(WEIGHTS_FOLDER_KEY, folder.to_string_lossy())
             .map_err(|error| error.to_string())?;
@@ -88,7 +91,7 @@ impl SessionOptions {
 
 /// Tries whether sessions can be opened on the device. The error names the missing library. Blocking.
 pub(crate) fn check_device(runtime: &EngineContext, device: Device) -> Result<(), String> {
-    with_device(plain_builder(runtime)?, runtime, device).map(drop)
+    with_device(plain_builder(runtime)?, runtime, device, runtime.cuda_tf32()).map(drop)
 }
 
 /// Tries whether all libraries load and register their operators. Blocking.
@@ -121,10 +124,11 @@ fn with_device(
     builder: SessionBuilder,
     runtime: &EngineContext,
     device: Device,
+    tf32: bool,
 ) -> Result<SessionBuilder, String> {
     let (providers, libraries): (Vec<_>, &[&str]) = match device {
         Device::Cpu => return Ok(builder),
-        Device::Cuda(number) => (vec![cuda(runtime, number).build()], &[CUDA_LIBRARY]),
+        Device::Cuda(number) => (vec![cuda(runtime, number, tf32).build()], &[CUDA_LIBRARY]),
         Device::TensorRt(number) => {
             let tensorrt = TensorRT::default().with_device_id(number.cast_signed());
             let tensorrt = if runtime.gpu_options.as_ref().is_some_and(|own| own.fp16) {
@@ -133,7 +137,7 @@ fn with_device(
                 tensorrt
             };
             let tensorrt = runtime.engine_plan.iter().fold(tensorrt, |provider, plan| plan.add_to(provider));
-            (vec![tensorrt.build(), cuda(runtime, number).build()], &[TENSORRT_LIBRARY, CUDA_LIBRARY])
+            (vec![tensorrt.build(), cuda(runtime, number, tf32).build()], &[TENSORRT_LIBRARY, CUDA_LIBRARY])
         }
     };
     let providers: Vec<_> = providers.into_iter().map(ExecutionProviderDispatch::error_on_failure).collect();
@@ -158,8 +162,8 @@ fn loader_message(error: &str) -> &str {
 }
 
 /// ONNX Runtime uses TF32 unless it is told not to, although the documentation of the binding says otherwise.
-fn cuda(runtime: &EngineContext, number: u32) -> CUDA {
-    let cuda = CUDA::default().with_device_id(number.cast_signed()).with_tf32(runtime.cuda_tf32());
+fn cuda(runtime: &EngineContext, number: u32, tf32: bool) -> CUDA {
+    let cuda = CUDA::default().with_device_id(number.cast_signed()).with_tf32(tf32);
     match runtime.gpu_options.as_ref().and_then(|own| own.memory_bytes) {
         Some(bytes) => cuda.with_memory_limit(bytes),
         None => cuda,
@@ -195,7 +199,7 @@ mod tests {
             runtime().with_options(EngineOptions { cuda_tf32: true, ..EngineOptions::default() }).unwrap();
         for (runtime, option) in [(runtime(), r#""use_tf32": "false""#), (asked_for, r#""use_tf32": "true""#)]
         {
-            let options = format!("{:?}", cuda(&runtime, 3));
+            let options = format!("{:?}", cuda(&runtime, 3, runtime.cuda_tf32()));
             assert!(options.contains(option) && options.contains(r#""device_id": "3""#), "{options}");
         }
     }

@@ -142,7 +142,7 @@ pub(crate) fn read(
             native::check_load_is_sound(path, &signature)?;
         }
         let gpu_options = GpuOptions::read(path)?;
-        gpu_options.check_shapes(&signature, settings)?;
+        notices.push(gpu_options.check_shapes(&signature, settings)?);
         let is_on_cpu = session.is_compiled() && needs_python;
         notices.push((is_on_cpu && !gpu_options.is_empty()).then(|| WITHOUT_EFFECT.to_owned()));
     }

@@ -271,13 +271,15 @@ async fn open_model(request: &WorkerRequest, threads: usize) -> Result<LocalScor
         // Parts go to any node, so one without that kind of device uses what it has.
         wanted => starling_engine::devices::choose(&devices, wanted).unwrap_or(devices),
     };
+    // Trees run on the CPU if it is among the devices.
+    let has_cpu = devices.contains(&Device::Cpu);
     // A GPU may have no memory left for another session. The next device is tried then.
     for device in devices {
         let custom_op_libraries = request.config.custom_op_libraries.iter().map(PathBuf::from).collect();
         let python = request.config.python.clone();
         let python = python.map(|python| PythonSettings { devices: vec![device], ..python });
         let runtime_options = EngineOptions {
-            devices: vec![device],
+            devices: if has_cpu && device.is_gpu() { vec![device, Device::Cpu] } else { vec![device] },
             cuda_tf32: request.config.cuda_tf32,
             custom_op_libraries,
             python,

@@ -75,6 +75,8 @@ pub(crate) struct VersionPlan {
     pub kind: ModelKind,
     /// Set like `kind`.
     pub gpu_options: GpuOptions,
+    /// Set like `kind`. See [`EngineContext::prefers_cpu`].
+    pub prefers_cpu: bool,
     pub signature: Arc<Signature>,
     pub settings: VersionSettings,
     /// Set by the actor of the version, because only the loaded model shows it.
@@ -196,7 +198,9 @@ impl VersionPlan {
     pub(crate) fn devices(&self) -> Result<Vec<Device>, String> {
         let devices = self.runtime.devices_for(self.kind);
         // Python runs XGBoost and LightGBM files on the CPU too, whatever their version asks for.
-        let wanted = if self.kind == ModelKind::Trees { DeviceKind::Cpu } else { self.settings.device };
+        let is_for_cpu =
+            self.kind == ModelKind::Trees || self.prefers_cpu && self.settings.device == DeviceKind::Any;
+        let wanted = if is_for_cpu { DeviceKind::Cpu } else { self.settings.device };
         let chosen = devices::choose(devices, wanted).map_err(|error| error.to_string())?;
         self.gpu_options.among(chosen).map_err(|error| error.to_string())
     }

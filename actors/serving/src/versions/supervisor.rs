@@ -200,6 +200,7 @@ impl SupervisorState {
                 .with_packages(packages.as_deref(), !may_fall_back),
             file,
             kind: ModelKind::Onnx,
+            prefers_cpu: false,
             keeps_lists: false,
             gpu_options: GpuOptions::default(),
             signature,

@@ -153,7 +153,9 @@ impl VersionState {
         let (mut plan, metrics) = *planned;
         plan.kind = kind_of(plan.runtime.clone(), plan.file.clone()).await;
         let file = plan.file.clone();
-        plan.gpu_options = tokio::task::spawn_blocking(move || GpuOptions::read(&file)).await??;
+        let runtime = plan.runtime.clone();
+        let read = move || GpuOptions::read(&file).map(|options| (options, runtime.prefers_cpu(&file)));
+        (plan.gpu_options, plan.prefers_cpu) = tokio::task::spawn_blocking(read).await??;
         let key = plan.key.clone();
         // A failure ends the actor. The supervisor passes the reason on.
         let devices = plan.devices()?;

@@ -1,7 +1,7 @@
-//! Finds the files in which an ONNX model keeps external tensors, and whether it quantises while it runs, by
+//! Finds the files in which an ONNX model keeps external tensors, and operators that need special treatment, by
 //! walking its protobuf fields. Only names and locations are held in memory, whatever the size of the file.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
@@ -55,6 +55,11 @@ const GRAPH: u64 = 7;
 const OPERATOR: u64 = 4;
 /// Operators with such names take their scale from all numbers of a run.
 const QUANTISING: &str = "DynamicQuantize";
+const NODE_INPUT: u64 = 1;
+const TENSOR_TYPE: u64 = 2;
+const FP16: u64 = 10;
+/// Most names that are kept of convolutions' inputs, and of FP16 tensors.
+const NAMES_MAX: usize = 1 << 14;
 const TENSOR_NAME: u64 = 8;
 const TENSOR_EXTERNAL_DATA: u64 = 13;
 const ENTRY_KEY: u64 = 1;
@@ -75,6 +80,11 @@ pub(crate) fn quantises_while_running(file: &Path) -> Result<bool, BundleError> 
     Ok(walk(file)?.quantises)
 }
 
+/// Whether a convolution reads FP16 weights directly. A graph that casts them computes in FP32. Blocking.
+pub(crate) fn has_fp16_convolution(file: &Path) -> bool {
+    walk(file).is_ok_and(|walker| !walker.convolution_inputs.is_disjoint(&walker.fp16_tensors))
+}
+
 fn walk(file: &Path) -> Result<Walker<'_>, BundleError> {
     let cannot_read = |error| BundleError::io(file, error);
     let opened = File::open(file).map_err(cannot_read)?;
@@ -84,7 +94,17 @@ fn walk(file: &Path) -> Result<Walker<'_>, BundleError> {
         return Err(BundleError::Foreign(what));
     }
     let found = BTreeMap::new();
-    let mut walker = Walker { file, size_bytes: end, input, position: 0, found, quantises: false };
+    let mut walker = Walker {
+        file,
+        size_bytes: end,
+        input,
+        position: 0,
+        found,
+        quantises: false,
+        convolution_inputs: BTreeSet::new(),
+        fp16_tensors: BTreeSet::new(),
+        tensor_type: 0,
+    };
     walker.walk(Message::Model, end, 0)?;
     Ok(walker)
 }
@@ -96,6 +116,10 @@ struct Walker<'a> {
     position: u64,
     found: BTreeMap<String, DataFile>,
     quantises: bool,
+    convolution_inputs: BTreeSet<String>,
+    fp16_tensors: BTreeSet<String>,
+    /// The last number that was skipped in a field numbered [`TENSOR_TYPE`].
+    tensor_type: u64,
 }
 
 impl Walker<'_> {
@@ -103,15 +127,26 @@ impl Walker<'_> {
         if depth > DEPTH_MAX {
             return Err(self.malformed("graphs are nested too deeply"));
         }
+        let is_node = matches!(message, Message::Node);
+        let mut inputs = Vec::new();
+        let mut is_convolution = false;
         while let Some((number, field_end)) = self.next_field(end)? {
+            let may_keep = inputs.len() + self.convolution_inputs.len() < NAMES_MAX
+                && field_end - self.position <= NAME_BYTES_MAX as u64;
             match message.field(number) {
                 Some(Message::Tensor) => self.tensor(field_end)?,
                 Some(inner) => self.walk(inner, field_end, depth + 1)?,
-                None if matches!(message, Message::Node) && number == OPERATOR => {
-                    self.quantises |= self.text(field_end)?.starts_with(QUANTISING);
+                None if is_node && number == OPERATOR => {
+                    let operator = self.text(field_end)?;
+                    self.quantises |= operator.starts_with(QUANTISING);
+                    is_convolution = operator.contains("Conv");
                 }
+                None if is_node && number == NODE_INPUT && may_keep => inputs.push(self.text(field_end)?),
                 None => self.skip_to(field_end)?,
             }
+        }
+        if is_convolution {
+            self.convolution_inputs.extend(inputs.into_iter().filter(|name| !name.is_empty()));
         }
         Ok(())
     }
@@ -119,6 +154,7 @@ impl Walker<'_> {
     fn tensor(&mut self, end: u64) -> Result<(), BundleError> {
         let mut name = String::new();
         let mut locations = Vec::new();
+        self.tensor_type = 0;
         let (mut offset, mut length) = (0_u64, 0_u64);
         while let Some((number, field_end)) = self.next_field(end)? {
             match number {
@@ -139,6 +175,9 @@ impl Walker<'_> {
             let new = || DataFile { tensor: name.clone(), bytes_min: 0 };
             let file = self.found.entry(location).or_insert_with(new);
             file.bytes_min = file.bytes_min.max(offset.saturating_add(length));
+        }
+        if self.tensor_type == FP16 && self.fp16_tensors.len() < NAMES_MAX {
+            self.fp16_tensors.insert(name);
         }
         if self.found.len() > MEMBERS_MAX {
             return Err(BundleError::TooMany { what: "files of external data", limit: MEMBERS_MAX });
@@ -168,6 +207,7 @@ impl Walker<'_> {
                 return Err(self.malformed("there is no field of such a number"));
             }
             match key & 7 {
+                0 if key >> 3 == TENSOR_TYPE => self.tensor_type = self.varint(end)?,
                 0 => {
                     self.varint(end)?;
                 }

@@ -49,23 +49,25 @@ impl GpuOptions {
         self.fp16 || !self.shapes.is_empty()
     }
 
-    /// Refuses a new version that asks for TensorRT, and for which no engine can be built ahead of requests.
+    /// Refuses a new version that asks for TensorRT, and for which no engine can be built ahead of requests. Returns a
+    /// warning.
     pub(crate) fn check_shapes(
         &self,
         signature: &Signature,
         settings: &VersionSettings,
-    ) -> Result<(), LoadError> {
+    ) -> Result<Option<String>, LoadError> {
         if !self.needs_tensorrt() {
-            return Ok(());
+            return Ok(None);
         }
         let (is_batched, wanted) =
             (signature.batchable && !settings.batching_disabled, settings.max_batch as usize);
         let rows = if is_batched { RunRows::AtMost(wanted.max(1)) } else { RunRows::OfRequest };
-        match ShapeProfile::new(&signature.native().inputs, &self.shapes, rows)?.rows_max() {
+        let profile = ShapeProfile::new(&signature.native().inputs, &self.shapes, rows)?;
+        match profile.rows_max() {
             Some(most) if is_batched && most < wanted.max(1) => {
                 Err(format!("shapes allows {most} rows, which is less than a batch (maxBatch)").into())
             }
-            _ => Ok(()),
+            _ => profile.check_names(true),
         }
     }
 

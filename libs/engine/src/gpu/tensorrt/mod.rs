@@ -41,6 +41,11 @@ impl EnginePlan {
         rows: RunRows,
     ) -> Result<Self, String> {
         let profile = ShapeProfile::new(&signature.native().inputs, &options.shapes, rows)?;
+        if let Some(warning) =
+            profile.check_names(options.needs_tensorrt()).map_err(|error| error.to_string())?
+        {
+            tracing::warn!("{warning}");
+        }
         // ONNX Runtime names an engine after the graph and not the weights, so versions must not share a folder.
         let key = format!("{model:?} {profile:?} {} {:?}", options.fp16, runtime.describe());
         let cache = runtime.engine_cache().and_then(|root| {

@@ -7,6 +7,7 @@ use serde::Deserialize;
 use starling_domain::models::TensorSpec;
 
 use super::RunRows;
+use crate::LoadError;
 
 /// The smallest shape, the one that the engine is fastest for, and the largest.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -103,6 +104,22 @@ impl ShapeProfile {
             entries.collect::<Vec<_>>().join(",")
         };
         (!self.0.is_empty()).then(|| [0, 1, 2].map(of))
+    }
+
+    /// ONNX Runtime splits a profile at the first colon of a name. It drops the profile if another colon follows, and fails
+    /// otherwise. Versions that need TensorRT have always loaded without that profile, so they only get a warning.
+    pub(crate) fn check_names(&self, needs_tensorrt: bool) -> Result<Option<String>, LoadError> {
+        let mut warning = None;
+        for name in self.0.keys().filter(|name| name.contains(':')) {
+            let problem = format!("TensorRT cannot take the name of the input '{name}'");
+            if !needs_tensorrt || !name.contains("::") {
+                return Err(format!("{problem}; export the model with a name that has no colon").into());
+            }
+            warning = Some(format!(
+                "{problem}, so it builds engines during requests; export the model with a name that has no colon"
+            ));
+        }
+        Ok(warning)
     }
 
     pub(crate) fn rows_max(&self) -> Option<usize> {

@@ -26,7 +26,7 @@ use crate::tensor::check::CheckedRequest;
 use crate::tensor::columns_out::OutputColumn;
 use crate::tensor::input_rules::InputRules;
 
-const ENSEMBLE: &str = "TreeEnsemble";
+pub(crate) const ENSEMBLE: &str = "TreeEnsemble";
 /// Operators that exporters put around an ensemble. The comparison shows whether they change a value.
 const WRAPPERS: [&str; 8] = ["Cast", "Concat", "Constant", "Identity", "Mul", "Reshape", "Squeeze", "ZipMap"];
 /// Enough for a block and for a few rows that are walked.
