@@ -3,19 +3,20 @@
 use starling_domain::{Model, NodeId, State};
 use starling_proto::peer::NodeReport;
 
-use super::demand::{ClusterUsage, TARGET_UTILIZATION, nodes_for};
+use super::demand::{ClusterUsage, Demand, TARGET_UTILIZATION, has_gpu, needs_gpu, nodes_for};
 
 /// The capacity of the cluster, and what is asked of it.
 pub(crate) struct Advisor<'a> {
     usage: ClusterUsage<'a>,
+    state: &'a State,
     nodes: u32,
-    /// Unlike `nodesWanted`, this is neither capped nor stabilized.
-    nodes_needed: u32,
+    gpu_nodes: u32,
+    demand: Demand,
 }
 
 impl<'a> Advisor<'a> {
     /// `reports` are those of the live nodes. Returns `None` if one of them has not measured its load.
-    pub(crate) fn new(state: &State, reports: &[&'a NodeReport]) -> Option<Self> {
+    pub(crate) fn new(state: &'a State, reports: &[&'a NodeReport]) -> Option<Self> {
         if reports.iter().any(|report| report.load.is_none()) {
             return None;
         }
@@ -24,21 +25,29 @@ impl<'a> Advisor<'a> {
         };
         let nodes = u32::try_from(reports.iter().filter(|report| !is_drained(report)).count()).ok()?;
         let usage = ClusterUsage::of(state, reports);
-        let nodes_needed = nodes_for(usage.demand().serving, TARGET_UTILIZATION);
-        Some(Self { usage, nodes, nodes_needed })
+        let members = reports.iter().filter_map(|report| state.members.get(NodeId::new(report.node_id)));
+        let gpu_nodes =
+            u32::try_from(members.filter(|member| !member.draining && has_gpu(member)).count()).ok()?;
+        Some(Self { demand: usage.demand(), usage, state, nodes, gpu_nodes })
     }
 
     /// Returns `None` if the model has enough capacity, so that its rejections come from bursts or short deadlines.
     pub(crate) fn advice(&self, model: &Model) -> Option<String> {
         let needed = self.usage.replicas_needed(model.id);
-        let holders = if model.replicas == 0 { self.nodes } else { model.replicas.min(self.nodes) };
+        let (able, work, kind) = if needs_gpu(self.state, model) {
+            (self.gpu_nodes, self.demand.on_gpus, " with a GPU")
+        } else {
+            (self.nodes, self.demand.serving, "")
+        };
+        let holders = if model.replicas == 0 { able } else { model.replicas.min(able) };
         if needed <= holders {
             return None;
         }
-        let nodes = match needed.max(self.nodes_needed).saturating_sub(self.nodes) {
+        // Unlike `nodesWanted`, this is neither capped nor stabilized.
+        let nodes = match needed.max(nodes_for(work, TARGET_UTILIZATION)).saturating_sub(able) {
             0 => None,
-            1 => Some("1 more node".to_owned()),
-            more => Some(format!("{more} more nodes")),
+            1 => Some(format!("1 more node{kind}")),
+            more => Some(format!("{more} more nodes{kind}")),
         };
         let replicas = (1..needed).contains(&model.replicas);
         let replicas = replicas.then(|| format!("`replicas: {needed}` (now {})", model.replicas));

@@ -17,7 +17,7 @@ use starling_serving::node_reports::NodeReports;
 use starling_serving::placement::assignment::{Assignments, nodes_for_memory};
 use starling_serving::placement::nodes::candidates;
 
-use super::demand::ClusterUsage;
+use super::demand::{ClusterUsage, has_gpu, needs_gpu};
 use super::metrics;
 use super::stabilizer::{Observation, STABILIZATION_WINDOW, Stabilizer};
 
@@ -104,6 +104,7 @@ fn observation(
         lacks_memory: Assignments::new(state, &candidates).shortages().iter().any(|it| it.needs_a_node),
         demand: ClusterUsage::of(state, &measured).demand(),
         is_complete: true,
+        needs_gpu: state.models.iter().any(|model| needs_gpu(state, model)),
         voters: u32::try_from(voters.len()).unwrap_or(u32::MAX),
         ..Observation::default()
     };
@@ -119,6 +120,8 @@ fn observation(
         seen.members += 1;
         seen.nodes += u32::from(takes_requests);
         seen.fixed_nodes += u32::from(takes_requests && !is_non_voting(member));
+        seen.gpu_nodes += u32::from(takes_requests && has_gpu(member));
+        seen.fixed_cpu_nodes += u32::from(takes_requests && !is_non_voting(member) && !has_gpu(member));
         seen.is_complete &= is_measured || was_scaled_in(member);
     }
     seen

@@ -2,10 +2,13 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use starling_domain::State;
+use starling_domain::models::DeviceKind;
+use starling_domain::placement::GPUS_LABEL;
+use starling_domain::{Member, Model, Ordinal, State};
 use starling_proto::peer::NodeReport;
 use starling_proto::peer::node_report::Load;
 use starling_serving::machine::load::LOAD_WINDOW;
+use starling_serving::routing::idle_time::has_traffic;
 
 /// The share of its capacity that a node should use. The rest is for bursts, and for the time that new nodes take to
 /// start.
@@ -28,6 +31,8 @@ pub(super) struct Demand {
     pub serving: f64,
     /// Also the work that runs at a lower priority, which takes whatever CPU time is left.
     pub with_batch: f64,
+    /// The work of versions with `device: gpu`, which other nodes cannot take.
+    pub on_gpus: f64,
 }
 
 pub(super) struct ClusterUsage<'a> {
@@ -46,6 +51,18 @@ struct VersionUsage {
     occupied: f64,
     /// `None` if every node loads the version.
     replicas: Option<u32>,
+    needs_gpu: bool,
+}
+
+pub(super) fn has_gpu(member: &Member) -> bool {
+    member.labels.contains_key(GPUS_LABEL)
+}
+
+/// Whether a version with `device: gpu` has traffic.
+pub(super) fn needs_gpu(state: &State, model: &Model) -> bool {
+    model.versions.values().any(|version| {
+        version.settings.device == DeviceKind::Gpu && has_traffic(state, model, version.ordinal)
+    })
 }
 
 /// The number of nodes on which this work gives at most this utilization.
@@ -77,10 +94,12 @@ impl<'a> ClusterUsage<'a> {
             }
         }
         if !usage.versions.is_empty() {
-            let limited = state.models.iter().filter(|model| model.replicas > 0);
-            let replicas: HashMap<u64, u32> = limited.map(|model| (model.id, model.replicas)).collect();
-            for ((model_id, _), version) in &mut usage.versions {
-                version.replicas = replicas.get(model_id).copied();
+            let models: HashMap<_, _> = state.models.iter().map(|model| (model.id, model)).collect();
+            for ((model_id, ordinal), version) in &mut usage.versions {
+                let Some(model) = models.get(model_id) else { continue };
+                version.replicas = Some(model.replicas).filter(|replicas| *replicas > 0);
+                let stored = model.versions.get(&Ordinal::new(*ordinal));
+                version.needs_gpu = stored.is_some_and(|stored| stored.settings.device == DeviceKind::Gpu);
             }
         }
         usage
@@ -92,12 +111,17 @@ impl<'a> ClusterUsage<'a> {
         let cpu_correction = self.cpu_correction();
         let mut demand = Demand::default();
         for (load, weight) in &self.nodes {
-            let busy = load.versions.iter().filter_map(|version| {
-                Some(
-                    version.busy * self.versions.get(&(version.model_id, version.ordinal))?.busy_correction(),
-                )
-            });
-            let serving = busy.fold(load.cpu * cpu_correction, f64::max);
+            let mut serving = load.cpu * cpu_correction;
+            let mut on_gpu = 0.0_f64;
+            for version in &load.versions {
+                let Some(usage) = self.versions.get(&(version.model_id, version.ordinal)) else { continue };
+                let busy = version.busy * usage.busy_correction();
+                serving = serving.max(busy);
+                if usage.needs_gpu {
+                    on_gpu = on_gpu.max(busy);
+                }
+            }
+            demand.on_gpus += on_gpu * weight;
             demand.serving += serving * weight;
             demand.with_batch += serving.max(load.cpu_with_batch) * weight;
         }

@@ -8,8 +8,8 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use starling_proto::peer::NodeReport;
 
-use super::demand::ClusterUsage;
 use super::demand::tests::{report, state_with};
+use super::demand::{ClusterUsage, Demand};
 use super::stabilizer::{Observation, STABILIZATION_WINDOW, Stabilizer};
 
 const TICK: Duration = Duration::from_secs(10);
@@ -168,5 +168,37 @@ fn a_loop_that_follows_the_number_through_a_spike_and_back_settles_without_oscil
             assert!(changes <= 1, "it does not settle before tick {end}, {context}");
             assert!(scenario.fits(load, size), "{size} nodes do not fit a load of {load}, {context}");
         }
+    }
+}
+
+#[test]
+fn gpu_nodes_beside_idle_voters_follow_their_own_load_and_the_last_one_stays() {
+    let mut now = Instant::now();
+    let mut stabilizer = Stabilizer::new(now, STABILIZATION_WINDOW, None);
+    let mut gpu_nodes = 1;
+    for (work, needs_gpu, expected) in
+        [(0.95, true, 2), (2.0, true, 3), (0.0, true, 1), (0.0, false, 0), (0.0, true, 1)]
+    {
+        let least = gpu_nodes.min(expected);
+        for tick in 0..SETTLED_FOR {
+            now += TICK;
+            // Now and then a voter restarts.
+            let voters = VOTERS as u32 - u32::from(tick % 20 == 10);
+            let seen = Observation {
+                demand: Demand { serving: work, with_batch: work, on_gpus: work },
+                is_complete: voters == VOTERS as u32,
+                nodes: voters + gpu_nodes,
+                fixed_nodes: voters,
+                fixed_cpu_nodes: voters,
+                gpu_nodes,
+                needs_gpu,
+                members: VOTERS as u32 + gpu_nodes,
+                voters: VOTERS as u32,
+                ..Observation::default()
+            };
+            gpu_nodes = stabilizer.update(now, seen).unwrap().non_voting_wanted;
+            assert!(gpu_nodes >= least, "{gpu_nodes} nodes for {work} at tick {tick}");
+        }
+        assert_eq!(gpu_nodes, expected, "{work}");
     }
 }

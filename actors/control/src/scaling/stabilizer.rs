@@ -29,6 +29,12 @@ pub(super) struct Observation {
     pub nodes: u32,
     /// Healthy nodes that take requests and were not started with `--non-voting`.
     pub fixed_nodes: u32,
+    /// The fixed nodes that have no GPU.
+    pub fixed_cpu_nodes: u32,
+    /// Healthy nodes that take requests and have a GPU.
+    pub gpu_nodes: u32,
+    /// Whether a version with `device: gpu` has traffic.
+    pub needs_gpu: bool,
     /// All members, including those that are down.
     pub members: u32,
     pub voters: u32,
@@ -54,6 +60,7 @@ struct Sample {
     /// The smallest size that would have been enough.
     enough: u32,
     fixed_nodes: u32,
+    fixed_cpu_nodes: u32,
 }
 
 impl Stabilizer {
@@ -67,7 +74,7 @@ impl Stabilizer {
             is_continued: previous.is_some(),
             wanted: previous.map(|scale| scale.nodes_wanted),
             complete_at: now,
-            history: VecDeque::from([Sample { at: now, enough: u32::MAX, fixed_nodes }]),
+            history: VecDeque::from([Sample { at: now, enough: u32::MAX, fixed_nodes, fixed_cpu_nodes: 0 }]),
         }
     }
 
@@ -77,15 +84,30 @@ impl Stabilizer {
         if seen.is_complete {
             self.complete_at = now;
         }
+        self.history.retain(|sample| now.saturating_duration_since(sample.at) <= self.window);
+        // A voter that only restarts must not hide a missing GPU.
+        let fixed_cpu_nodes =
+            self.history.iter().map(|sample| sample.fixed_cpu_nodes).fold(seen.fixed_cpu_nodes, u32::max);
+        let for_gpus = |utilization| {
+            let for_work =
+                nodes_for(seen.demand.on_gpus, utilization).min(seen.gpu_nodes * GROWTH_FACTOR_MAX);
+            let gpu_nodes = for_work.max(u32::from(seen.needs_gpu));
+            if gpu_nodes > 0 { gpu_nodes + fixed_cpu_nodes } else { 0 }
+        };
         // A report covers a whole minute, so a shorter gap hides no load and need not restart the window.
         let enough = match now.saturating_duration_since(self.complete_at) < LOAD_WINDOW {
-            true => {
-                nodes_for(seen.demand.with_batch, SCALE_IN_UTILIZATION).max(seen.nodes_for_memory).max(floor)
-            }
+            true => nodes_for(seen.demand.with_batch, SCALE_IN_UTILIZATION)
+                .max(seen.nodes_for_memory)
+                .max(for_gpus(SCALE_IN_UTILIZATION))
+                .max(floor),
             false => u32::MAX,
         };
-        self.history.retain(|sample| now.saturating_duration_since(sample.at) <= self.window);
-        self.history.push_back(Sample { at: now, enough, fixed_nodes: seen.fixed_nodes });
+        self.history.push_back(Sample {
+            at: now,
+            enough,
+            fixed_nodes: seen.fixed_nodes,
+            fixed_cpu_nodes: seen.fixed_cpu_nodes,
+        });
         let highest = |value: fn(&Sample) -> u32| self.history.iter().map(value).max().unwrap_or_default();
 
         let age = now.saturating_duration_since(self.started);
@@ -100,7 +122,7 @@ impl Stabilizer {
         let kept = kept.min(seen.members * GROWTH_FACTOR_MAX);
         let needed = nodes_for(seen.demand.serving, TARGET_UTILIZATION).min(seen.nodes * GROWTH_FACTOR_MAX);
         let for_memory = if seen.lacks_memory { seen.nodes_for_memory.min(seen.nodes + 1) } else { 0 };
-        let nodes_wanted = kept.max(needed).max(for_memory).max(floor);
+        let nodes_wanted = kept.max(needed).max(for_gpus(TARGET_UTILIZATION)).max(for_memory).max(floor);
         // A fixed node that only restarts is not replaced by a non-voting one.
         let non_voting_wanted = nodes_wanted.saturating_sub(highest(|sample| sample.fixed_nodes));
         self.wanted = Some(nodes_wanted);
@@ -114,7 +136,7 @@ mod tests {
 
     /// Three voters and further non-voting nodes, all healthy.
     fn cluster(nodes: u32, work: f64) -> Observation {
-        let demand = Demand { serving: work, with_batch: work };
+        let demand = Demand { serving: work, with_batch: work, on_gpus: 0.0 };
         Observation {
             demand,
             is_complete: true,
@@ -192,7 +214,8 @@ mod tests {
 
     #[test]
     fn a_batch_job_keeps_its_nodes_but_asks_for_no_more() {
-        let with_job = Observation { demand: Demand { serving: 0.1, with_batch: 5.0 }, ..cluster(5, 0.0) };
+        let with_job =
+            Observation { demand: Demand { serving: 0.1, with_batch: 5.0, on_gpus: 0.0 }, ..cluster(5, 0.0) };
         let mut leader = Leader::after(None);
         assert_eq!(leader.sees(30, with_job), Some((5, 2)));
         assert_eq!(leader.sees(6, cluster(5, 0.1)), Some((3, 0)));
