@@ -151,9 +151,19 @@ fn with_device(
                 "device {device} cannot be used: {library} is not in {}; install a build of ONNX Runtime with GPUs (`pip install 'onnxruntime-gpu[cuda,cudnn]'`) and set ORT_DYLIB_PATH to it: {error}",
                 folder.display()
             ),
+            None if is_cpu_package(folder) => format!(
+                "device {device} cannot be used: the package onnxruntime has overwritten onnxruntime-gpu in {}; run `pip uninstall onnxruntime onnxruntime-gpu`, and then `pip install 'onnxruntime-gpu[cuda,cudnn]'`",
+                folder.display()
+            ),
             None => format!("device {device} cannot be used: {}", preloaded.explain(loader_message(&error.to_string()))),
         }
     })
+}
+
+/// Both packages install into one folder, so the provider of one may be left next to the runtime of the other.
+fn is_cpu_package(folder: &Path) -> bool {
+    std::fs::read_to_string(folder.join("build_and_package_info.py"))
+        .is_ok_and(|info| !info.contains("cuda_version"))
 }
 
 /// Removes the source location that the runtime puts before the message of the loader.

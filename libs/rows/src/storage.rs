@@ -121,6 +121,19 @@ fn cached_store(
     Ok(store)
 }
 
+/// The library cannot decode the files of Google's workload identity federation and impersonation.
+fn name_working_credentials(error: object_store::Error) -> object_store::Error {
+    let text = error.to_string();
+    let mut unsupported = ["external_account", "impersonated_service_account"].into_iter();
+    let Some(kind) = unsupported.find(|kind| text.contains(&format!("unknown variant `{kind}"))) else {
+        return error;
+    };
+    let reason = format!(
+        "Google credentials of the type {kind} are not supported; use a service account's key file in GOOGLE_SERVICE_ACCOUNT, a user's login (`gcloud auth application-default login`) or the metadata server, and unset GOOGLE_APPLICATION_CREDENTIALS"
+    );
+    object_store::Error::Generic { store: "GCS", source: reason.into() }
+}
+
 fn store_with(url: &Url, options: &[(String, String)]) -> Result<Arc<dyn ObjectStore>, object_store::Error> {
     // The builders have the same methods, but no trait in common.
     macro_rules! built {
@@ -133,7 +146,8 @@ fn store_with(url: &Url, options: &[(String, String)]) -> Result<Arc<dyn ObjectS
             }
             // Credentials are requested with the library's short retries, so that a user who has none gets
             // the error soon.
-            let credentials = Arc::clone(builder.clone().build()?.credentials());
+            let credentials =
+                Arc::clone(builder.clone().build().map_err(name_working_credentials)?.credentials());
             Arc::new(builder.with_credentials(credentials).with_retry(retries()).build()?)
                 as Arc<dyn ObjectStore>
         }};
@@ -596,5 +610,16 @@ mod tests {
         };
         assert_eq!(folder.answers().await.unwrap(), Vec::<String>::new());
         assert!(!folder.is_table().await.unwrap());
+    }
+
+    #[test]
+    fn unsupported_google_credentials_are_refused_with_those_that_work() {
+        for kind in ["external_account", "impersonated_service_account"] {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(&file, format!(r#"{{"type": "{kind}"}}"#)).unwrap();
+            let options = [("GOOGLE_APPLICATION_CREDENTIALS".to_owned(), file.path().display().to_string())];
+            let error = store_with(&Url::parse("gs://lake/").unwrap(), &options).unwrap_err().to_string();
+            assert!(error.contains(kind) && error.contains("GOOGLE_SERVICE_ACCOUNT"), "{error}");
+        }
     }
 }

@@ -143,8 +143,7 @@ fn start(args: ServeArgs) -> Result<Ending, StartupError> {
     }
     match unusable_gpus.first() {
         Some(reason) if !onnx.devices().iter().any(|device| device.is_gpu()) => tracing::warn!(
-            reason,
-            "ONNX Runtime does not use the GPUs of this machine; say `devices = [\"cpu\"]` if that is meant"
+            "{reason}. So ONNX Runtime does not use the GPUs of this machine; set `devices = [\"cpu\"]` if that is intended"
         ),
         Some(reason) => tracing::info!(reason, count = unusable_gpus.len(), "some GPUs are left out"),
         None => {}

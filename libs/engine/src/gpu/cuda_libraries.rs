@@ -52,7 +52,9 @@ impl CudaLibraries {
         } else if !error.contains("cannot open shared object file") {
             return error.to_owned();
         } else if error.contains("libnvinfer") || error.contains("libnvonnxparser") {
-            "install TensorRT, and add the folder of its libraries to LD_LIBRARY_PATH".to_owned()
+            let major = error.rsplit_once(".so.").and_then(|(_, version)| version.split([':', '.']).next());
+            let major = major.map(|major| format!(" {major}")).unwrap_or_default();
+            format!("install TensorRT{major}, and add the folder of its libraries to LD_LIBRARY_PATH")
         } else if !self.failures.is_empty() {
             format!("libraries that pip has installed cannot be loaded: {}", self.failures.join("; "))
         } else {
@@ -157,7 +159,7 @@ mod tests {
         for (missing, advice) in [
             ("libcublasLt.so.13", "it is not in /packages/nvidia; install CUDA and cuDNN with `pip install "),
             (DRIVER_LIBRARY, "install the NVIDIA driver"),
-            ("libnvinfer.so.10", "install TensorRT"),
+            ("libnvinfer.so.10", "install TensorRT 10,"),
         ] {
             let explained = libraries.explain(&format!("{missing}: {NOT_FOUND}\n"));
             assert!(explained.starts_with(&format!("{missing}: {NOT_FOUND}; {advice}")), "{explained}");

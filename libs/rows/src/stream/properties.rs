@@ -36,6 +36,9 @@ pub fn parse_properties(text: &str) -> Result<BTreeMap<String, String>, RowsErro
 
 /// Tries the property on librdkafka. Its own error is discarded, because it contains the value.
 fn check_client_property(name: &str, value: &str) -> Result<(), String> {
+    if value.contains("AWS_MSK_IAM") || value.contains("software.amazon.msk") {
+        return Err("asks for Amazon MSK's IAM, which is not supported; use SCRAM or client certificates, which need a provisioned cluster and not MSK Serverless".to_owned());
+    }
     if name == "sasl.jaas.config" {
         return Err("is for Java clients; set sasl.username and sasl.password instead".to_owned());
     }
@@ -98,6 +101,17 @@ mod tests {
             let text = format!("schema.registry.url=http://one\n{line}");
             let refusal = parse_properties(&text).unwrap_err().to_string();
             assert!(refusal.starts_with(expected) && !refusal.contains("Hunter2"), "{refusal}");
+        }
+    }
+
+    #[test]
+    fn the_iam_of_msk_is_refused_with_the_ways_round() {
+        for line in [
+            "sasl.mechanism=AWS_MSK_IAM",
+            "sasl.jaas.config=software.amazon.msk.auth.iam.IAMLoginModule required;",
+        ] {
+            let error = parse_properties(line).unwrap_err().to_string();
+            assert!(error.contains("MSK's IAM") && error.contains("SCRAM"), "{error}");
         }
     }
 }
