@@ -217,6 +217,7 @@ fn comparison(comparison: &PairedComparison, alpha: Alpha) -> QualityComparison 
             left_out: comparison.left_out_rows,
             live_failures: comparison.live_failures,
             units: comparison.units,
+            events: comparison.events,
             one_class_left: comparison.lost_classes.is_one_left,
             unusable_labels: comparison.unusable.count,
             usable_labels: comparison.unusable.usable,

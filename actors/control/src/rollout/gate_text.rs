@@ -62,6 +62,12 @@ impl GateResult {
         if let Some(obstacle) = self.quality.as_ref().and_then(|progress| progress.obstacle.as_ref()) {
             return format!("{name}: {}: not decided, because {obstacle}", finding.numbers());
         }
+        if let Some(events) = self.quality.as_ref().and_then(|progress| progress.too_few_events) {
+            return format!(
+                "{name}: {}: inconclusive, needs more labels of the rarer class than these {events}",
+                finding.numbers()
+            );
+        }
         let verdict = match (&judgement.verdict, self.settled, self.span) {
             _ if self.effect == GateEffect::Informs => {
                 "not checked, because shadow requests run at a lower priority".to_owned()

@@ -26,6 +26,8 @@ pub struct QualityProgress {
     pub obstacle_since: Option<LogTime>,
     /// Labels that have arrived and do not count, while they outnumber those that do.
     pub unmatched: u64,
+    /// The units with the rarer label, if the gate has its labels and waits for more of these.
+    pub too_few_events: Option<u64>,
 }
 
 impl QualityProgress {
@@ -79,6 +81,7 @@ pub(super) fn conclude(
         unusable: counts.unusable_labels,
         usable: counts.usable_labels,
         units: counts.units,
+        events: counts.events,
         has_one_class_left: counts.one_class_left,
     };
     let (difference, unknown) = difference(compared, measured, labels);
@@ -96,6 +99,13 @@ pub(super) fn conclude(
             let unmatched = if unmatched > labels { unmatched } else { 0 };
             return Err(QualityProgress { labels, unmatched, ..QualityProgress::default() });
         }
+        Evidence::TooFewEvents => {
+            return Err(QualityProgress {
+                labels,
+                too_few_events: counts.events,
+                ..QualityProgress::default()
+            });
+        }
         Evidence::Obstacle(obstacle) => {
             let QualityComparison { baseline, candidate, labeled, .. } = compared;
             let why = match (obstacle, unknown) {
@@ -105,6 +115,13 @@ pub(super) fn conclude(
                 (Obstacle::FewUnits, _) => format!(
                     "the requests of one version come from only {} users, and {UNITS_MIN} are needed; if the routing key is not the user, set `quality.unit`",
                     counts.units()
+                ),
+                (Obstacle::FewEvents, _) if counts.events() == 0 => {
+                    format!("all {labels} labels are of one class; check that both classes are reported")
+                }
+                (Obstacle::FewEvents, _) => format!(
+                    "only {} of {labels} labels are of the rarer class, which is too few for this metric and `notWorseThan`",
+                    counts.events()
                 ),
                 (Obstacle::UnknownDifference, unknown) => unknown.unwrap_or_default().to_owned(),
                 (Obstacle::FewOwnLabels, _) => format!(
@@ -311,6 +328,9 @@ mod tests {
             of(GateMetric::Auc, 19, unusable).unwrap_err(),
             "20 labels cannot be used: set `missing: 0`"
         );
+        assert!(of(GateMetric::Auc, 1_000, |it| it.events = Some(0)).unwrap_err().contains("of one class"));
+        assert!(of(GateMetric::Auc, 100_000, |it| it.events = Some(25)).unwrap_err().contains("only 25 of"));
+        assert_eq!(of(GateMetric::Accuracy, 1_000, |it| it.events = Some(25)), Ok(QualityOutcome::Passed));
         assert_eq!(of(GateMetric::Auc, 1_000, unusable), Ok(QualityOutcome::Passed));
         assert_eq!(of(GateMetric::Recall, 1_000, |it| it.one_class_left = true), Ok(QualityOutcome::Failed));
         assert_eq!(of(GateMetric::Auc, 1_000, |it| it.one_class_left = true), Ok(QualityOutcome::Passed));

@@ -193,6 +193,8 @@ pub struct PairedComparison {
     pub lost_classes: super::LostClasses,
     /// For rankers, the number of units in the version that has fewer.
     pub units: Option<u64>,
+    /// For a binary task, the number of units with the rarer label, including the candidate's failures.
+    pub events: Option<u64>,
     pub unusable: UnusableLabels,
 }
 

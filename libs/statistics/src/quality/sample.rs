@@ -57,6 +57,17 @@ impl LabelledSample {
         self.task().metrics().iter().map(measure).collect()
     }
 
+    /// For a binary task, the number of units with the rarer label.
+    #[must_use]
+    pub fn events(&self, units: &Units) -> Option<u64> {
+        match self {
+            Self::Classes(sample) if sample.is_binary() => {
+                sample.unit_counts(units).into_iter().min().map(|count| count as u64)
+            }
+            _ => None,
+        }
+    }
+
     /// `baseline` has the same rows.
     #[must_use]
     pub fn lost_classes(&self, baseline: &Self, units: &Units) -> LostClasses {

@@ -13,6 +13,12 @@ const MISSES: f64 = 0.2;
 pub const COMPARED_SHARE_MIN: f64 = 0.9;
 /// With fewer labels of their own, a comparison rests on what is assumed for the other rows.
 pub const OWN_LABELS_MIN: u64 = 20;
+/// A gate waits for events only up to this many labels, because no more rows are replayed.
+const WAITED_LABELS_MAX: u64 = 100_000;
+/// A good model flags few rows. So only with this many events is an unknown precision its own fault.
+const EVENTS_FOR_PRECISION: u64 = 200;
+/// Events are rare if there are more labels than this for each.
+const LABELS_PER_RARE_EVENT: u64 = 10;
 
 /// The counts of the predictions and labels of a comparison.
 #[derive(Debug, Clone, Copy, Default)]
@@ -31,6 +37,8 @@ pub struct LabelAccount {
     pub units: Option<u64>,
     /// The candidate predicts only one class, and the stable version gets others right too.
     pub has_one_class_left: bool,
+    /// For a binary task, the compared units with the rarer label.
+    pub events: Option<u64>,
 }
 
 /// The difference of a metric on the compared rows.
@@ -46,6 +54,8 @@ pub enum Difference {
 #[derive(Debug, Clone, PartialEq)]
 pub enum Evidence {
     TooFewLabels,
+    /// There are enough labels, but too few of the rarer class.
+    TooFewEvents,
     /// Waiting for labels like those so far brings no verdict.
     Obstacle(Obstacle),
     /// The candidate fails, because it makes the metric undefined or meaningless.
@@ -60,6 +70,7 @@ pub enum Obstacle {
     UnusableLabels,
     FewOwnLabels,
     FewUnits,
+    FewEvents,
     FewCompared,
     UndefinedForStable,
     UnknownDifference,
@@ -94,6 +105,16 @@ pub fn evidence(
         _ if compared < labels_min => Evidence::TooFewLabels,
         // A constant answer has a perfect recall, and a high accuracy if its class is frequent.
         _ if account.has_one_class_left && metric.is_of_classes() => Evidence::Undefined,
+        _ if account
+            .events
+            .is_some_and(|events| needs_more_events(metric, events, difference, margin, alpha)) =>
+        {
+            if account.events == Some(0) || with_label >= WAITED_LABELS_MAX {
+                Evidence::Obstacle(Obstacle::FewEvents)
+            } else {
+                Evidence::TooFewEvents
+            }
+        }
         Difference::UndefinedForCandidate => Evidence::Undefined,
         Difference::Unknown => Evidence::Obstacle(Obstacle::UnknownDifference),
         Difference::UndefinedForStable => Evidence::Obstacle(Obstacle::UndefinedForStable),
@@ -103,6 +124,34 @@ pub fn evidence(
             }
             judgement => Evidence::Judged(judgement),
         },
+    }
+}
+
+/// Two versions often agree on all of a few events, and then show no error at all. So a pass must also hold with the events in
+/// place of the labels.
+fn needs_more_events(metric: Metric, events: u64, difference: Difference, margin: f64, alpha: Alpha) -> bool {
+    match difference {
+        Difference::Unknown => false,
+        Difference::UndefinedForCandidate | Difference::UndefinedForStable => {
+            events
+                < if matches!(metric, Metric::Precision | Metric::F1) {
+                    EVENTS_FOR_PRECISION
+                } else {
+                    UNITS_MIN as u64
+                }
+        }
+        Difference::Known(_) if matches!(metric, Metric::Accuracy) => false,
+        Difference::Known(advantage) => {
+            let passes = |labels| {
+                quality(PairedAdvantage { labels, ..advantage }, margin, alpha).verdict == Verdict::Pass
+            };
+            let z = normal_upper_quantile(alpha.get() / 2.0);
+            let reach_min = if advantage.is_share { z * z / events as f64 } else { 0.0 };
+            let is_proven = events > 0 && passes(events) && advantage.value - reach_min > -margin;
+            events.saturating_mul(LABELS_PER_RARE_EVENT) < advantage.labels
+                && passes(advantage.labels)
+                && !is_proven
+        }
     }
 }
 

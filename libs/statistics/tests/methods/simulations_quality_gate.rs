@@ -157,3 +157,57 @@ fn a_worse_model_does_not_pass_by_what_the_measurement_lacks_and_no_gate_waits_w
         }
     }
 }
+
+/// The share of runs that pass. The gate first looks at `frauds` frauds, and again at each tenth more while it waits.
+fn recall_passes(frauds: usize, margin: f64, lost: f64, gained: f64) -> f64 {
+    const ROWS_PER_FRAUD: usize = 200;
+    let mut random = StdRng::seed_from_u64(frauds as u64);
+    let mut passes = || {
+        let mut draws: Vec<f64> = Vec::new();
+        loop {
+            draws.resize_with(frauds.max(draws.len() * 11 / 10), || random.random());
+            // Recall reads only the frauds, so the other rows are just counted.
+            let sample = |caught: std::ops::Range<f64>| {
+                LabelledSample::Classes(ClassSample {
+                    classes: ["legit", "fraud"].map(str::to_owned).into(),
+                    labels: vec![1; draws.len()],
+                    predicted: Ok(draws.iter().map(|draw| u16::from(caught.contains(draw))).collect()),
+                    scores: Err(String::new()),
+                    not_probabilities: None,
+                })
+            };
+            let rows = draws.len() * ROWS_PER_FRAUD;
+            let known = Difference::Known(advantage(
+                &[sample(0.0..0.7), sample(lost..0.7 + gained)],
+                Metric::Recall,
+                rows,
+            ));
+            let account = LabelAccount {
+                with_label: rows as u64,
+                own_labels: rows as u64,
+                compared: rows as u64,
+                events: Some(draws.len() as u64),
+                ..LabelAccount::default()
+            };
+            match evidence(Metric::Recall, account, known, 1_000, margin, ALPHA) {
+                Evidence::TooFewEvents => {}
+                other => {
+                    return matches!(other, Evidence::Judged(judgement) if judgement.verdict == Verdict::Pass);
+                }
+            }
+        }
+    };
+    (0..ROUNDS).filter(|_| passes()).count() as f64 / ROUNDS as f64
+}
+
+#[test]
+fn a_few_frauds_do_not_let_a_worse_recall_pass() {
+    for frauds in [25, 100] {
+        for (margin, swapped) in [(0.02, 0.0), (0.05, 0.0), (0.02, 0.02), (0.05, 0.05)] {
+            let passed = recall_passes(frauds, margin, margin + swapped, swapped);
+            println!("{frauds} frauds, margin {margin}, {swapped} swapped: {passed:.3} pass");
+            assert!(passed <= 0.08, "{passed}");
+        }
+        assert!(recall_passes(frauds, 0.05, 0.0, 0.15) >= 0.8, "{frauds}");
+    }
+}

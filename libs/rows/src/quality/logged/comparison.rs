@@ -296,6 +296,7 @@ fn measure(
     }));
     if failed.contains(&true) {
         let ([baseline, candidate], units) = samples_of(&cases);
+        comparison.events = baseline.events(&units);
         let candidate = candidate.with_worst(&failed, &baseline);
         comparison.with_failures = Some(MetricsWithFailures {
             baseline: baseline.compared_metrics(&units),
@@ -320,6 +321,7 @@ fn measure(
         version.replayed_rows = count(Source::Replay);
         version.metrics = samples[side].compared_metrics(&units);
     }
+    comparison.events = comparison.events.or_else(|| samples[0].events(&units));
     comparison.measured_rows = cases.len() as u64;
     comparison.differences = samples[1].differences(&samples[0], &units);
     comparison.lost_classes = samples[1].lost_classes(&samples[0], &units);
