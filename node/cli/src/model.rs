@@ -284,7 +284,7 @@ pub fn print_ready(Version { model, label, engine, .. }: &Version) -> Result<(),
     output::print_done(&format!("{model} {label} is ready{shown}"))?;
     if engine.starts_with("native engine (equal to") && !engine.contains(EQUALS_TRAINING) {
         output::remark(
-            "that compares it with the loaded file; --sample-predictions compares it with the training",
+            "the native engine was compared with the loaded file; --sample-predictions compares it with the training",
         );
     }
     Ok(())

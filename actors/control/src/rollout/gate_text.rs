@@ -88,7 +88,12 @@ impl GateResult {
         let unmatched = self.quality.as_ref().map(|progress| progress.unmatched).filter(|labels| *labels > 0);
         let unmatched =
             unmatched.map(|labels| format!("; {labels} other labels match no prediction that counts"));
-        format!("{name}: {}: {verdict}{reason}{}", finding.numbers(), unmatched.unwrap_or_default())
+        let advice = if self.sees_only_successes {
+            "; all rewards are successes, so if only clicks are reported, use an A/B test with `missing`"
+        } else {
+            ""
+        };
+        format!("{name}: {}: {verdict}{reason}{}{advice}", finding.numbers(), unmatched.unwrap_or_default())
     }
 
     fn measured(&self) -> (String, Quantity) {
@@ -127,7 +132,11 @@ impl Finding<'_> {
         let yet = if judgement.verdict == Verdict::Fail { "" } else { " yet" };
         let claim = estimate.map_or_else(|| format!("no result for {version}{yet}"), |it| self.claim(it));
         let bound = if self.quantity == Quantity::Agreement { "minimum" } else { "limit" };
-        let mut details: Vec<String> = estimate.and_then(|_| self.interval()).into_iter().collect();
+        // After "0.02 worse", negative bounds would read as better.
+        let is_worse = matches!(self.quantity, Quantity::Advantage { .. } | Quantity::Quality)
+            && estimate.is_some_and(|estimate| estimate < 0.0);
+        let title = if is_worse { "difference " } else { "" };
+        let mut details = Vec::from_iter(estimate.and_then(|_| Some(format!("{title}{}", self.interval()?))));
         details.push(format!("{bound} {}", self.shown(judgement.threshold)));
         details.push(format!("{}{period}", self.samples(judgement.samples)));
         format!("{claim} ({})", details.join("; "))
@@ -244,6 +253,7 @@ mod tests {
             counts_rejections: false,
             stable: STABLE,
             rewards_are_rates: false,
+            sees_only_successes: false,
             quality: None,
             reason: None,
         }

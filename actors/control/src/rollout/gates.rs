@@ -51,6 +51,8 @@ pub struct GateResult {
     pub stable: Ordinal,
     /// Rewards are 0 or 1, so their means can be shown in percent.
     pub rewards_are_rates: bool,
+    /// A gate on rewards has many of them, and no failure.
+    pub sees_only_successes: bool,
     /// Set for a gate on quality that has no verdict yet.
     pub quality: Option<QualityProgress>,
     /// The reason for a verdict on quality, if its numbers do not show it.
@@ -119,6 +121,8 @@ pub fn judge(
             let reason = rollout.verdict_of(gate).and_then(|(_, verdict)| verdict.reason);
             let (quality, gate) = (context.quality_progress(gate), gate.clone());
             judged.push(GateResult {
+                sees_only_successes: matches!(gate.test, GateTest::RewardDifference { .. })
+                    && measures.only_successes([rollout.stable(), *version]).is_some(),
                 key,
                 gate,
                 judgement,

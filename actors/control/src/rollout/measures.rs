@@ -43,6 +43,10 @@ pub struct Measures {
     pub quality: BTreeMap<u32, super::quality_gate::QualityProgress>,
 }
 
+pub(super) fn are_all_ones(rewards: &Moments) -> bool {
+    rewards.sum() == rewards.count() as f64 && rewards.variance().is_none_or(|variance| variance < 1e-12)
+}
+
 impl Measures {
     /// Collects the numbers of a rollout. `now` is log time.
     pub fn of(rollout: &Rollout, model_id: u64, traffic: &Traffic, now: LogTime) -> Self {
@@ -118,6 +122,14 @@ impl Measures {
     /// Number of a version's copies that were compared in the present stage.
     pub fn compared_of(&self, version: Ordinal) -> u64 {
         self.copies.get(&version).map_or(0, |copies| copies.compared)
+    }
+
+    /// The number of these versions' rewards, if all are 1 and that is unlikely to be chance.
+    pub(super) fn only_successes(&self, versions: impl IntoIterator<Item = Ordinal>) -> Option<u64> {
+        const REWARDS_MIN: u64 = 20;
+        let rewards = Vec::from_iter(versions.into_iter().map(|version| self.rewards_of(version)));
+        let count = rewards.iter().map(Moments::count).sum();
+        (count >= REWARDS_MIN && rewards.iter().all(are_all_ones)).then_some(count)
     }
 
     /// All rewards of a version together.

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use starling_domain::rollouts::commands::StepHeader;
+use starling_domain::rollouts::quality::QualityOutcome;
 use starling_domain::rollouts::spec::{Arm, OnFailure, Strategy};
 use starling_domain::rollouts::stages::Stage;
 use starling_domain::rollouts::{EVIDENCE_MAX, Measure, RolloutOutcome, RolloutPhase, SECOND_FORM_SINCE};
@@ -201,8 +202,13 @@ fn decide(
         }
         RolloutPhase::Held { why } => {
             let name = &rollout.name;
+            // A gate that has decided would only hold the rollout again.
+            let is_final = rollout.verdicts.iter().any(|(stage, verdict)| {
+                *stage == rollout.stage && verdict.outcome == QualityOutcome::Inconclusive
+            });
+            let resume = if is_final { String::new() } else { format!("`starling rollout resume {name}`, ") };
             let person = format!(
-                "a person: `starling rollout resume {name}`, `starling rollout promote {name}` or `starling rollout abort {name}`"
+                "a person: {resume}`starling rollout promote {name}` or `starling rollout abort {name}`"
             );
             Decided::waiting(format!("nothing: held ({why})"), vec![person])
         }

@@ -7,6 +7,7 @@ use starling_api::rollout_text::gate_metric;
 use starling_control::quality::Quality;
 use starling_control::quality::measure::QualityError;
 use starling_control::resources::Kind;
+use starling_domain::rollouts::QUALITY_LABELS_MAX;
 use starling_proto::admin::rollout_gate::Test;
 use starling_proto::admin::rollout_spec::Strategy;
 use starling_proto::admin::{QualityGroup, QualityRequest, RolloutGate, RolloutSpec};
@@ -60,8 +61,53 @@ fn line(gate: &RolloutGate, stable: &QualityGroup, label: &str) -> Option<String
     };
     let (margin, alpha) = (test.margin_micro as f64 / 1e6, Alpha::new(f64::from(gate.alpha_ppm) / 1e6).ok()?);
     let needed = labels_needed(standard_error_of(low, high), stable.measured, margin, alpha);
+    let needed = needed.max(100).saturating_add(99) / 100 * 100;
+    // The margin that can be proven shrinks with the root of the labels.
+    let provable = |labels: u64| rounded_up(margin * (needed as f64 / labels.max(1) as f64).sqrt());
+    let setting = if needed > QUALITY_LABELS_MAX {
+        format!(
+            "the highest `minLabels: {QUALITY_LABELS_MAX}` and `notWorseThan: {}`",
+            provable(QUALITY_LABELS_MAX)
+        )
+    } else {
+        format!("`minLabels: {needed}`")
+    };
+    let own = if needed > labels {
+        format!("; {labels} labels need `notWorseThan: {}`", provable(labels))
+    } else {
+        String::new()
+    };
     Some(format!(
-        "{name}: the gate decides at {labels} labels; with `minLabels: {}` an equal model passes at least 80% of the time",
-        needed.max(100).next_multiple_of(100)
+        "{name}: the gate decides at {labels} labels; with {setting} an equal model passes at least 80% of the time{own}"
     ))
+}
+
+/// Two significant digits, and at most the six decimals that a margin can have.
+fn rounded_up(margin: f64) -> String {
+    let decimals = (1.0 - margin.log10().floor()).clamp(0.0, 6.0);
+    let scale = 10_f64.powf(decimals);
+    format!("{:.*}", decimals as usize, (margin * scale).ceil() / scale)
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_proto::admin::{QualityGate, QualityMetric};
+
+    use super::*;
+
+    #[test]
+    fn the_advice_stays_within_the_limit_of_labels() {
+        let test = Some(Test::Quality(QualityGate { margin_micro: 10_000, ..QualityGate::default() }));
+        let gate = RolloutGate { test, min_samples: 1_000, alpha_ppm: 50_000, ..RolloutGate::default() };
+        let auc = QualityMetric {
+            name: "auc".to_owned(),
+            low: Some(0.7),
+            high: Some(0.9),
+            ..QualityMetric::default()
+        };
+        let stable = QualityGroup { measured: 1_000, metrics: vec![auc], ..QualityGroup::default() };
+        let advice = line(&gate, &stable, "v1").unwrap();
+        assert!(advice.contains("`minLabels: 100000` and `notWorseThan: 0.021`"), "{advice}");
+        assert!(advice.ends_with("1000 labels need `notWorseThan: 0.21`"), "{advice}");
+    }
 }

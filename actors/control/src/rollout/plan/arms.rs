@@ -167,12 +167,10 @@ fn time_is_up(
 
 /// Every arm looks perfect if an application reports only clicks.
 fn only_successes(input: &PlanInput<'_>, experiment: &Experiment) -> Option<String> {
-    const TELLING_REWARDS: u64 = 20;
-    let rewards = || input.rollout.arms_taking_part().map(|arm| input.measures.rewards_of(arm.version));
-    let count: u64 = rewards().map(|it| it.count()).sum();
+    let count = input.measures.only_successes(input.rollout.arms_taking_part().map(|arm| arm.version))?;
     let takes_failures =
         experiment.metric.kind == RewardKind::Conversion && experiment.metric.missing.is_none();
-    (takes_failures && count >= TELLING_REWARDS && rewards().all(|it| it.sum() >= it.count() as f64)).then(|| {
+    takes_failures.then(|| {
         format!("a failure: all {count} rewards are successes; if only clicks are reported, give the test's metric `missing`")
     })
 }
