@@ -4,6 +4,7 @@
 use starling_domain::models::{OutputClasses, TensorSpec};
 use starling_engine::output_ref::{Element, OutputRef, listed};
 use starling_engine::score::{Purpose, ScoreError, choose_score, is_label, is_probability};
+use starling_statistics::quality::class_names::{are_same, is_word, positive_column};
 
 use super::{Quality, QualityTask};
 use crate::explanations::ClassLabel;
@@ -16,6 +17,8 @@ pub struct Meaning {
     classes: Vec<String>,
     positive: Option<String>,
     pub(super) is_classifier: bool,
+    /// No setting names the positive class, and it may turn out to be the `missing` label.
+    is_positive_doubtful: bool,
 }
 
 impl Meaning {
@@ -43,20 +46,28 @@ impl Meaning {
             .map_or_else(|| quality.classes.iter().map(ClassLabel::text).collect(), |it| it.classes.clone());
         let has_columns = element.is_none()
             && outputs.iter().any(|it| it.name == output && matches!(it.shape[..], [_, (2..)]));
+        let missing = quality.missing.as_ref().filter(|_| positive.is_none()).map(ClassLabel::text);
+        let is_stated = !quality.classes.is_empty() || quality.threshold.is_some();
+        let default =
+            positive_column(classes.get(1).map(String::as_str), missing.as_deref().filter(|_| !is_stated));
         let own = match (element, known.and_then(|it| it.pick.as_ref())) {
             (Some(Element::Class(class)), _) => Some(class.to_owned()),
             (Some(Element::Position(position)), _) => {
                 usize::try_from(position - 1).ok().and_then(|at| classes.get(at)).cloned()
             }
             (None, Some(pick)) => pick.class.clone(),
-            (None, None) => classes.get(1).filter(|_| classes.len() == 2).cloned(),
+            (None, None) => classes.get(default).filter(|_| classes.len() == 2).cloned(),
         };
         let positive = positive.or(own);
         let has_classes = has_columns
             || outputs.iter().any(|output| is_label(&output.name) || is_probability(&output.name));
         let is_classifier = !is_regression
             && (quality.task.is_some() || has_classes || !classes.is_empty() || positive.is_some());
-        Self { scores, classes, positive, is_classifier }
+        let is_positive_doubtful = missing.is_some_and(|missing| match &positive {
+            Some(positive) => are_same(positive, &missing),
+            None => classes.is_empty() && is_word(&missing),
+        });
+        Self { scores, classes, positive, is_classifier, is_positive_doubtful }
     }
 
     /// The output with the score, if it is known.
@@ -82,6 +93,11 @@ impl Meaning {
         parts.extend(
             self.positive.as_ref().map(|positive| format!("positive class {}", positive.escape_debug())),
         );
+        if self.is_positive_doubtful {
+            parts.push(
+                "warning: the `missing` label may count as the positive class, so set `positive`".to_owned(),
+            );
+        }
         parts.join("; ")
     }
 }

@@ -4,6 +4,7 @@
 //! the report are here too, because both the node and its worker process use them.
 
 mod by_class;
+pub mod class_names;
 mod classification;
 mod coverage;
 mod estimate;

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use starling_statistics::quality::class_names::as_flag;
+
 use super::codes::NONE;
 use super::outputs::Predictions;
 use crate::quality::by_value;
@@ -124,14 +126,6 @@ pub(super) fn respelled(labels: &[String], classes: &[String]) -> Vec<String> {
         spelled.push((folded, name));
     }
     spelled.into_iter().map(|(_, name)| name).collect()
-}
-
-fn as_flag(label: &str) -> Option<bool> {
-    match label.to_lowercase().as_str() {
-        "1" | "true" | "t" | "yes" | "y" => Some(true),
-        "0" | "-1" | "false" | "f" | "no" | "n" => Some(false),
-        _ => None,
-    }
 }
 
 pub(super) fn sorted<'a>(classes: impl IntoIterator<Item = &'a String>) -> Vec<String> {

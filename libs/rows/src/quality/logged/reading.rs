@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
+use starling_statistics::quality::class_names::{are_same, positive_column};
 use starling_statistics::quality::{ClassSample, LabelledSample, NumberSample, QualityQuery, Task};
 
 use super::OutputNames;
@@ -378,8 +379,11 @@ impl<'a> QueryReader<'a> {
         let wanted =
             self.query.positive.as_ref().and_then(|wanted| respelled(&[plain(wanted)], &spellings).pop());
         let column = version.column.or_else(|| model.column_of(wanted.as_ref()?));
-        let column = column.or_else(|| (!has_many).then_some(1));
         let of_column = |column: usize| model.columns.get(column).cloned().flatten();
+        let missing = self.query.missing.as_deref().filter(|_| wanted.is_none());
+        let is_stated = version.is_picked || !self.query.classes.is_empty() || self.query.threshold.is_some();
+        let default = positive_column(of_column(1).as_deref(), missing.filter(|_| !is_stated));
+        let column = column.or_else(|| (!has_many).then_some(default));
         // The model's name for the positive class. The labels may have another.
         let own =
             version.column.and_then(of_column).or_else(|| wanted.clone().filter(|wanted| model.has(wanted)));
@@ -400,6 +404,9 @@ impl<'a> QueryReader<'a> {
             }
             _ => return Err(version.unnamed_scores()),
         };
+        if missing.is_some_and(|missing| are_same(&plain(missing), &positive)) {
+            notes.push(format!("The positive class is the `missing` label '{positive}'; set `positive` to the class whose recall and precision matter."));
+        }
         let own_negative = own_negative
             .filter(|negative| wanted.is_none() || (labels.contains(negative) && **negative != positive));
         let negative = own_negative.cloned().or_else(|| other_label(&positive)).filter(|_| !has_many);
