@@ -86,7 +86,7 @@ impl ArmLookup for StateLedger {
             None => (PRIMARY, rule),
             Some(metric) => learner.other(metric)?,
         };
-        let missing = learner.rollout.missing_by_unit().filter(|_| metric == PRIMARY);
+        let missing = learner.rollout.missing_of(metric);
         let closes_at = missing
             .zip(decision.drawn)
             .map(|(missing, drawn)| drawn.at().plus_micros(missing.after.as_micros()));

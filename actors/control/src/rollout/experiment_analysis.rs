@@ -13,7 +13,7 @@ use starling_statistics::sums::{ArmSums, Effect, MeanEstimate, Repetition};
 use starling_statistics::verdict::Verdict;
 use starling_statistics::{Alpha, InferenceError};
 
-use super::guardrails::{GuardrailResult, to_spec};
+use super::guardrails::{GuardrailResult, sees_only_events, to_spec};
 use super::measures::Measures;
 use super::reward_scale::metric_of;
 
@@ -110,7 +110,15 @@ pub fn analyze(
         .iter()
         .map(|version| ArmData {
             primary: measures.rewards.get(version).unwrap_or(&nothing),
-            guardrails: numbered().map(|(metric, _)| of_metric(metric, *version)).collect(),
+            guardrails: numbered()
+                .map(|(metric, guardrail)| {
+                    if sees_only_events(guardrail, metric, measures, rollout.stable(), *version) {
+                        &nothing
+                    } else {
+                        of_metric(metric, *version)
+                    }
+                })
+                .collect(),
             before: kept.arms.get(version).copied().unwrap_or_default(),
         })
         .collect();

@@ -10,6 +10,7 @@ use starling_statistics::verdict::{Judgement, Verdict};
 use starling_statistics::{Alpha, Probability};
 
 use super::gates::measure_of;
+use super::measures::{Measures, are_all_ones};
 use super::reward_scale::metric_of;
 
 #[derive(Debug, Clone, PartialEq)]
@@ -47,4 +48,26 @@ pub fn to_spec(guardrail: &spec::Guardrail, control: &ArmSums) -> GuardrailSpec 
     };
     let alpha = Alpha::new(f64::from(guardrail.alpha.get()) / 1e6).unwrap_or(Alpha::FIVE_PERCENT);
     GuardrailSpec { metric: metric_of(Some(&guardrail.reward)), margin, alpha }
+}
+
+/// Whether a guardrail cannot be evaluated for an arm, because only its events are reported. Their rate is then 100% in every arm.
+/// Good events are accepted as long as the arm has as many of them per reward as the control.
+pub(super) fn sees_only_events(
+    guardrail: &spec::Guardrail,
+    metric: u8,
+    measures: &Measures,
+    control: Ordinal,
+    arm: Ordinal,
+) -> bool {
+    let values = |version| {
+        measures.guardrails.get(&(metric, version)).and_then(|sums| sums.total().ok()).unwrap_or_default()
+    };
+    let per_reward =
+        |version| values(version).count() as f64 / measures.rewards_of(version).count().max(1) as f64;
+    arm != control
+        && guardrail.reward.missing.is_none()
+        && values(arm).count() + values(control).count() > 0
+        && are_all_ones(&values(control))
+        && are_all_ones(&values(arm))
+        && (!guardrail.reward.higher_is_better || per_reward(arm) < per_reward(control))
 }

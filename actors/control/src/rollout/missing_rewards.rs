@@ -21,7 +21,7 @@ struct SliceCounts {
 const SETTLING_MICROS: u64 = 3_000_000;
 
 /// Like [`with_missing`] for an A/B test, which counts requests in the cells of their rewards. A cell counts the larger
-/// number, because a killed node loses counts. The rewards of guardrails are returned as they are.
+/// number, because a killed node loses counts. The rewards of a guardrail without `missing` are returned as they are.
 pub fn with_missing_by_unit(
     rollout: &Rollout,
     missing: MissingReward,
@@ -29,21 +29,29 @@ pub fn with_missing_by_unit(
 ) -> impl Iterator<Item = (RewardCell, RewardTotals)> {
     let waited = now.as_micros().saturating_sub(missing.after.as_micros() + SETTLING_MICROS);
     let still_open = rollout.slice_of(LogTime::from_micros(waited));
-    let (mut seen, mut guardrails) = (BTreeMap::<RewardCell, SliceCounts>::new(), Vec::new());
+    let metrics = (PRIMARY..).take(1 + rollout.spec.guardrails().len());
+    let filled_metrics =
+        BTreeMap::from_iter(metrics.filter_map(|metric| Some((metric, rollout.missing_of(metric)?))));
+    let mut seen = BTreeMap::<RewardCell, SliceCounts>::new();
+    let mut others = Vec::new();
     for (cell, totals) in rollout.learning.cells() {
         match cell.metric {
-            DECISIONS | PRIMARY if cell.slice >= still_open => {}
-            DECISIONS => {
-                seen.entry(RewardCell { metric: PRIMARY, ..*cell }).or_default().decisions = totals.count
+            metric if metric != DECISIONS && !filled_metrics.contains_key(&metric) => {
+                others.push((*cell, *totals))
             }
-            PRIMARY => seen.entry(*cell).or_default().rewards = *totals,
-            _ => guardrails.push((*cell, *totals)),
+            _ if cell.slice >= still_open => {}
+            DECISIONS => {
+                for metric in filled_metrics.keys() {
+                    seen.entry(RewardCell { metric: *metric, ..*cell }).or_default().decisions = totals.count;
+                }
+            }
+            _ => seen.entry(*cell).or_default().rewards = *totals,
         }
     }
-    let filled = move |(cell, SliceCounts { decisions, rewards })| {
-        (cell, rewards.plus(lacking(decisions.saturating_sub(rewards.count), missing)))
+    let filled = move |(cell, SliceCounts { decisions, rewards }): (RewardCell, _)| {
+        (cell, rewards.plus(lacking(decisions.saturating_sub(rewards.count), filled_metrics[&cell.metric])))
     };
-    seen.into_iter().map(filled).chain(guardrails)
+    seen.into_iter().map(filled).chain(others)
 }
 
 /// The rewards of so many decisions that got none.
@@ -96,10 +104,12 @@ mod tests {
     use starling_domain::rollouts::spec::{Bandit, Experiment, Micro, Millis, Reward, Strategy};
 
     use super::super::experiment_analysis::{RunningPValues, analyze};
+    use super::super::testing::ppm;
     use super::super::testing::{
         CANDIDATE, STABLE, World, bandit, conversions, experiment, spec, zeroes_and_ones,
     };
     use super::*;
+    use starling_domain::rollouts::spec::{Guardrail, MaxDrop};
 
     /// A click may take ten minutes, so a slice is two and a half minutes long.
     const MISSING: MissingReward = MissingReward { after: Millis::from_secs(600), value: Micro(0) };
@@ -229,5 +239,34 @@ mod tests {
         let plan = world.look();
         let Some(RolloutCommand::Conclude { winner, .. }) = plan.command else { panic!("{:?}", plan.next) };
         assert_eq!(winner, Some(CANDIDATE));
+    }
+
+    #[test]
+    fn three_times_the_complaints_never_pass_a_guardrail() {
+        let missing = Some(MissingReward { after: Millis::from_secs(600), value: Micro(0) });
+        for of_guardrail in [None, missing] {
+            let mut test = experiment(&[500_000, 500_000]);
+            test.metric.missing = missing;
+            test.guardrails = vec![Guardrail {
+                metric: "complaints".parse().unwrap(),
+                reward: Reward { higher_is_better: false, missing: of_guardrail, ..conversions() },
+                max_drop: MaxDrop::By(Micro(10_000)),
+                alpha: ppm(50_000),
+            }];
+            let mut world = World::start(spec(Strategy::AbTest(test), vec![]));
+            for (version, clicks, complaints) in [(STABLE, 4_000, 1_000), (CANDIDATE, 6_000, 3_000)] {
+                world.conversions_of(DECISIONS, version, 40_000, 0);
+                world.conversions(version, clicks, clicks);
+                world.conversions_of(PRIMARY + 1, version, complaints, complaints);
+            }
+            world.pass(MINUTE * 15);
+            let next = format!("{:?}", world.look().next);
+            let expected = if of_guardrail.is_some() {
+                "guardrail complaints: v2 is 5% worse"
+            } else {
+                "guardrail complaints: all its values are 1"
+            };
+            assert!(next.contains(expected), "{next}");
+        }
     }
 }

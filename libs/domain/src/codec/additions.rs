@@ -23,7 +23,7 @@ use crate::{
 /// ignore a cluster's [predecessors](crate::predecessors), and would hash with another key. Level 18 also
 /// keeps out nodes that fetch history by the list in a snapshot, or forget finished rollouts too early.
 pub const FEATURE_LEVEL_SUPPORTED: FeatureLevel = FeatureLevel::new(19);
-pub(super) const STATE_NEWEST: u16 = 23;
+pub(super) const STATE_NEWEST: u16 = 24;
 
 /// For each number behind a step: the limit with which it was compared, and the probability that such a verdict
 /// is wrong.
@@ -78,7 +78,7 @@ stored_without!(
 impl<V> Extended for RolloutSpec<V> {
     type More = SpecAdditions;
 
-    const NEWEST: u16 = 4;
+    const NEWEST: u16 = 5;
 
     fn more(&self) -> Option<SpecAdditions> {
         (!self.fits_feature_level_4()).then(|| SpecAdditions::of(self))
@@ -113,6 +113,14 @@ impl<V> Extended for RolloutSpec<V> {
     }
 
     fn parts(&self) -> Vec<Vec<u8>> {
+        if let Some(missing) = missing_of_guardrails(self) {
+            return vec![
+                freeze(&SpecAdditions::of(self)),
+                freeze(&self.description),
+                freeze(&self.new_inputs),
+                freeze(&missing),
+            ];
+        }
         if self.description.is_empty() && self.new_inputs.is_empty() {
             return self.more().iter().map(freeze).collect();
         }
@@ -122,9 +130,24 @@ impl<V> Extended for RolloutSpec<V> {
     }
 
     fn with_parts(self, found: &mut PartReader<'_>) -> Result<Self, CodecError> {
-        let spec = self.grown(found.part_since(2)?);
-        let description = found.part_since(3)?.unwrap_or_default();
-        Ok(Self { description, new_inputs: found.part_since(4)?.unwrap_or_default(), ..spec })
+        let mut spec = self.grown(found.part_since(2)?);
+        spec.description = found.part_since(3)?.unwrap_or_default();
+        spec.new_inputs = found.part_since(4)?.unwrap_or_default();
+        set_missing_of_guardrails(&mut spec, found.part_since(5)?.unwrap_or_default());
+        Ok(spec)
+    }
+}
+
+/// `None` if no guardrail has `missing`.
+fn missing_of_guardrails<V>(spec: &RolloutSpec<V>) -> Option<Vec<Option<MissingReward>>> {
+    let all = Vec::from_iter(spec.guardrails().iter().map(|guardrail| guardrail.reward.missing));
+    all.iter().any(Option::is_some).then_some(all)
+}
+
+fn set_missing_of_guardrails<V>(spec: &mut RolloutSpec<V>, all: Vec<Option<MissingReward>>) {
+    let Strategy::AbTest(experiment) = &mut spec.strategy else { return };
+    for (guardrail, missing) in experiment.guardrails.iter_mut().zip(all) {
+        guardrail.reward.missing = missing;
     }
 }
 
@@ -228,6 +251,10 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
         state.routes.iter().filter_map(|(model, route)| Some((model, route.declared.as_ref()?))).collect();
     let packages: Vec<_> = state.models.iter().flat_map(|model| packages(model)).collect();
     let classes: Vec<_> = state.models.iter().flat_map(|model| classes(model)).collect();
+    let guardrails: Vec<_> = rollouts
+        .iter()
+        .filter_map(|rollout| Some((&rollout.name, missing_of_guardrails(&rollout.spec)?)))
+        .collect();
     let handovers = &state.members.handovers;
     let (stamps, losses) = (Vec::from_iter(handovers.stamps()), Vec::from_iter(handovers.losses()));
     let logging = Vec::from_iter(handovers.logging_since());
@@ -262,6 +289,7 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
             freeze(&((&stamps, &losses, &logging), handovers.last_inherited)),
         ),
         (23, !classes.is_empty(), freeze(&classes)),
+        (24, !guardrails.is_empty(), freeze(&guardrails)),
     ]
 }
 
@@ -397,6 +425,11 @@ pub(super) fn add_parts(state: &mut State, found: &mut PartReader<'_>) -> Result
             found.next_of_state::<Vec<(ModelName, Ordinal, Vec<OutputClasses>)>>()?
         {
             state.models.set_classes(&model, ordinal, &classes);
+        }
+    }
+    if found.version >= 24 {
+        for (name, missing) in found.next_of_state::<Vec<_>>()? {
+            change_rollout(state, &name, |rollout| set_missing_of_guardrails(&mut rollout.spec, missing))?;
         }
     }
     Ok(())

@@ -25,6 +25,8 @@ pub const WINDOW_MIN: Millis = Millis(1_000);
 pub const MISSING_AFTER_MIN: Millis = Millis(4_000);
 /// Feature level from which A/B tests take `missing`, and gates take the metrics of rankings.
 pub const CLICKS_SINCE: FeatureLevel = FeatureLevel::new(17);
+/// Feature level from which a guardrail takes `missing`.
+pub const EVENT_GUARDRAILS_SINCE: FeatureLevel = FeatureLevel::new(19);
 /// Rewards are counted in units of 2⁻²⁴ and may take 48 bits.
 const REWARD_MAX: Micro = Micro((1 << 24) * 1_000_000);
 /// Most labels of one reward.
@@ -160,7 +162,7 @@ fn owns_all(model: &Model, route: &Route, spec: &RolloutSpec) -> Result<(), Prob
 pub fn check_plan(spec: &RolloutSpec) -> Result<(), (String, SpecProblem)> {
     let (name, next_ordinal) = (spec.model.clone(), Ordinal::default());
     let model = Model { id: 0, name, next_ordinal, replicas: 0, idle_millis: 0, versions: OrdMap::new() };
-    check(&model, spec, CLICKS_SINCE)
+    check(&model, spec, EVENT_GUARDRAILS_SINCE)
 }
 
 fn check(model: &Model, spec: &RolloutSpec, level: FeatureLevel) -> Result<(), Problem> {
@@ -218,7 +220,12 @@ fn check(model: &Model, spec: &RolloutSpec, level: FeatureLevel) -> Result<(), P
                     longest,
                 )?;
             }
-            check_guardrails(&format!("{path}.guardrails"), &experiment.guardrails)?;
+            check_guardrails(
+                &format!("{path}.guardrails"),
+                &experiment.guardrails,
+                &experiment.metric,
+                level,
+            )?;
             alpha(&format!("{path}.alpha"), experiment.alpha)?;
             enrolment(&format!("{path}.enrolment"), experiment.enrolment)?;
             in_range(&format!("{path}.maxDuration"), experiment.max_duration.0, 1, WAIT_MAX.0)
@@ -474,7 +481,12 @@ fn check_units_are_told_apart(path: &str, metric: &Reward) -> Result<(), Problem
     Err((format!("{path}.missing"), SpecProblem::NothingToLookAt { strategy, what }))
 }
 
-fn check_guardrails(path: &str, guardrails: &[Guardrail]) -> Result<(), Problem> {
+fn check_guardrails(
+    path: &str,
+    guardrails: &[Guardrail],
+    primary: &Reward,
+    level: FeatureLevel,
+) -> Result<(), Problem> {
     at_most(path, guardrails.len(), GUARDRAILS_MAX)?;
     for (index, guardrail) in guardrails.iter().enumerate() {
         let path = format!("{path}[{index}]");
@@ -483,7 +495,22 @@ fn check_guardrails(path: &str, guardrails: &[Guardrail]) -> Result<(), Problem>
             return Err((format!("{path}.metric"), twice));
         }
         check_reward(&path, &guardrail.reward)?;
-        check_units_are_told_apart(&path, &guardrail.reward)?;
+        if level < EVENT_GUARDRAILS_SINCE {
+            check_units_are_told_apart(&path, &guardrail.reward)?;
+        }
+        // Requests are counted once, for the test's metric.
+        if guardrail
+            .reward
+            .missing
+            .is_some_and(|own| primary.missing.is_none_or(|other| other.after != own.after))
+        {
+            let what = "`metric.missing` with the same `after`, and so no count of requests".to_owned();
+            return Err((
+                format!("{path}.missing"),
+                SpecProblem::NothingToLookAt { strategy: "abTest".to_owned(), what },
+            ));
+        }
+        check_missing(&format!("{path}.missing"), &guardrail.reward)?;
         alpha(&format!("{path}.alpha"), guardrail.alpha)?;
         if let MaxDrop::By(drop) = guardrail.max_drop {
             more_than_nothing(&format!("{path}.maxDrop"), drop)?;

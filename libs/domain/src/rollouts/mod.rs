@@ -26,7 +26,9 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 use serde::Serialize;
 
-pub use check::{CLICKS_SINCE, QUALITY_LABELS_MAX, SpecProblem, check_plan, first_difference};
+pub use check::{
+    CLICKS_SINCE, EVENT_GUARDRAILS_SINCE, QUALITY_LABELS_MAX, SpecProblem, check_plan, first_difference,
+};
 pub use commands::{RolloutCommand, RolloutEvent};
 pub use credits::Credits;
 pub(super) use deciding::{decide, require_no_owner};
@@ -351,6 +353,14 @@ impl Rollout {
     /// Set for an A/B test in which predictions without a reward count. Each is then counted with its unit and time.
     pub fn missing_by_unit(&self) -> Option<spec::MissingReward> {
         if let Strategy::AbTest(experiment) = &self.spec.strategy { experiment.metric.missing } else { None }
+    }
+
+    /// Like [`Self::missing_by_unit`], for the metric or guardrail with this number.
+    pub fn missing_of(&self, metric: u8) -> Option<spec::MissingReward> {
+        match metric.checked_sub(learning::PRIMARY + 1) {
+            Some(index) => self.spec.guardrails().get(usize::from(index))?.reward.missing,
+            None => self.missing_by_unit(),
+        }
     }
 
     /// Whether rewards are summed by cluster of units, which the estimate of the variance needs. Bandits do

@@ -512,8 +512,16 @@ impl<V> RolloutSpec<V> {
         }
     }
 
+    /// Empty unless it is an A/B test.
+    pub fn guardrails(&self) -> &[Guardrail] {
+        if let Strategy::AbTest(experiment) = &self.strategy { &experiment.guardrails } else { &[] }
+    }
+
     /// Feature level from which every member can read the plan.
     pub fn feature_level(&self) -> FeatureLevel {
+        if self.guardrails().iter().any(|guardrail| guardrail.reward.missing.is_some()) {
+            return super::EVENT_GUARDRAILS_SINCE;
+        }
         if self
             .gates()
             .any(|gate| matches!(gate.test, GateTest::Quality { metric, .. } if metric.is_of_rankings()))

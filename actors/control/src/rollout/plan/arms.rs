@@ -1,6 +1,7 @@
 //! Decides the next step of an A/B test or a bandit: a winner, new weights, or the conditions that are still
 //! missing.
 
+use starling_domain::rollouts::learning::PRIMARY;
 use starling_domain::rollouts::spec::{Bandit, Experiment, Micro, RewardKind, StopRule, Strategy};
 use starling_domain::rollouts::{Measure, Weights};
 use starling_domain::{Ordinal, RolloutCommand};
@@ -10,7 +11,7 @@ use starling_statistics::experiment::{ArmComparison, Recommendation};
 use starling_statistics::verdict::Verdict;
 
 use super::super::gates::{GateResult, micro, number};
-use super::super::guardrails::GuardrailResult;
+use super::super::guardrails::{GuardrailResult, sees_only_events};
 use super::super::measures::{Measures, weights_in_force};
 use super::super::report::NextStep;
 use super::super::{bandit_analysis, experiment_analysis};
@@ -103,6 +104,7 @@ pub(super) fn decide_experiment(
 
     waits_for.extend(look.open_guardrails().map(|guarded| guarded.summary(&input.label(guarded.version))));
     waits_for.extend(only_successes(input, experiment));
+    waits_for.extend(guardrails_of_events(input, experiment));
     waits_for.extend(too_few_rewards(input, experiment));
     if look.has_constant_rewards() {
         waits_for.push(
@@ -173,6 +175,16 @@ fn only_successes(input: &PlanInput<'_>, experiment: &Experiment) -> Option<Stri
     takes_failures.then(|| {
         format!("a failure: all {count} rewards are successes; if only clicks are reported, give the test's metric `missing`")
     })
+}
+
+fn guardrails_of_events(input: &PlanInput<'_>, experiment: &Experiment) -> Vec<String> {
+    let blind = (PRIMARY + 1..).zip(&experiment.guardrails).filter(|(metric, guardrail)| {
+        input.rollout.arms_taking_part().any(|arm| {
+            sees_only_events(guardrail, *metric, input.measures, input.rollout.stable(), arm.version)
+        })
+    });
+    let advice = "all its values are 1; if only events are reported, give it and the test's metric `missing`";
+    blind.map(|(_, guardrail)| format!("another value of guardrail {}: {advice}", guardrail.metric)).collect()
 }
 
 fn too_few_rewards(input: &PlanInput<'_>, experiment: &Experiment) -> Vec<String> {
