@@ -7,6 +7,7 @@ use starling_domain::rollouts::Weights;
 use starling_domain::rollouts::spec::{Bandit, BanditPolicy};
 use starling_domain::{LogTime, Ordinal, PartsPerMillion, Rollout};
 use starling_statistics::bandits::epsilon::Epsilon;
+use starling_statistics::bandits::periods::leads_within_periods;
 use starling_statistics::bandits::{
     ArmEstimate, ArmId, ArmRewards, BanditError, BatchNumber, Bounds, Discount, Explore, InitialPrior,
     Policy, StopCriteria, StopVerdict, UnmetCondition, should_publish,
@@ -59,7 +60,19 @@ pub fn analyze(
             let sure = f64::from(stop.probability_best.get()) / 1e6;
             let loss = stop.expected_loss.map_or(f64::MAX, |loss| loss.0 as f64 / 1e6);
             match StopCriteria::new(sure, loss, stop.min_rewards)?.judge(&publication) {
-                StopVerdict::Winner(winner) => (version_of(bandit, winner.arm), Vec::new()),
+                StopVerdict::Winner(winner) => {
+                    let mut waiting = Vec::new();
+                    let since = first_counted_slice(rollout, bandit, now);
+                    for (rival, of_rival) in
+                        rewards.iter().filter(|(arm, _)| **arm != winner.arm && takes_part(**arm))
+                    {
+                        if !leads_within_periods(&rewards[&winner.arm], of_rival, since)? {
+                            waiting
+                                .push(UnmetCondition::LeadWithinPeriods { arm: winner.arm, rival: *rival });
+                        }
+                    }
+                    (version_of(bandit, winner.arm).filter(|_| waiting.is_empty()), waiting)
+                }
                 StopVerdict::Wait(waiting) => (None, waiting),
             }
         }
@@ -83,6 +96,15 @@ pub fn analyze(
         rewards: pooled.count(),
         arms,
     })
+}
+
+/// With `halfLife`, the bandit has all but forgotten earlier rewards.
+fn first_counted_slice(rollout: &Rollout, bandit: &Bandit, now: LogTime) -> BatchNumber {
+    const HALF_LIVES: u64 = 4;
+    let slices = bandit
+        .half_life
+        .map_or(u64::MAX, |half_life| half_life.0.saturating_mul(HALF_LIVES) / rollout.slice().0.max(1));
+    BatchNumber(u64::from(rollout.slice_of(now)).saturating_sub(slices))
 }
 
 /// Arms by their index in the plan.
@@ -129,7 +151,12 @@ fn policy_of(rollout: &Rollout, bandit: &Bandit, pooled: &Moments) -> Result<Pol
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use rand::rngs::StdRng;
+    use rand::{Rng, SeedableRng};
     use starling_domain::rollouts::spec::Strategy;
+    use starling_domain::{FeatureLevel, RolloutCommand};
 
     use super::super::testing::{CANDIDATE, STABLE, THIRD, World, bandit, ppm, spec};
     use super::*;
@@ -181,5 +208,38 @@ mod tests {
                 shares.iter().zip(expected).all(|(share, expected)| (share - expected).abs() < 0.15);
             assert!(is_near, "{case}: {shares:?} instead of {expected:?}");
         }
+    }
+
+    /// The winner of a bandit whose candidate converts a fifth better in every round. The rates fall to a third after the first.
+    fn winner_after_a_sale(seed: u64) -> Option<Ordinal> {
+        let mut random = StdRng::seed_from_u64(seed);
+        let mut world = World::start_at(
+            FeatureLevel::new(19),
+            spec(Strategy::Bandit(bandit(&[500_000, 500_000])), vec![]),
+        );
+        for round in 0..8 {
+            let base_rate = if round == 0 { 0.09 } else { 0.03 };
+            for (version, weight) in weights_in_force(&world.rollout()) {
+                let count = i64::from(weight / 400);
+                let rate = if version == CANDIDATE { 1.2 * base_rate } else { base_rate };
+                world.requests(version, 1, 0, Duration::from_millis(1));
+                world.rewards(version, count, (0..count).filter(|_| random.random_bool(rate)).count() as i64);
+            }
+            world.pass(Duration::from_mins(2));
+            match world.look().command {
+                Some(RolloutCommand::Conclude { winner, .. }) => return winner.or(Some(STABLE)),
+                Some(command) => drop(world.apply(command).unwrap()),
+                None => {}
+            }
+        }
+        None
+    }
+
+    #[test]
+    fn a_falling_base_rate_does_not_make_the_worse_arm_win() {
+        let winners = Vec::from_iter((0..200).filter_map(winner_after_a_sale));
+        let wrong = winners.iter().filter(|winner| **winner == STABLE).count();
+        println!("{} of 200 bandits stop, {wrong} of them wrongly", winners.len());
+        assert!(wrong <= 6 && winners.len() >= 40);
     }
 }

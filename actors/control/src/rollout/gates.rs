@@ -11,6 +11,8 @@ use starling_domain::rollouts::quality::{QualityOutcome, VerdictReason};
 use starling_domain::rollouts::spec::{Gate, GateTest, Micro, Millis, RewardKind};
 use starling_domain::rollouts::stages::Stage;
 use starling_domain::{LogTime, Ordinal, PartsPerMillion, Rollout};
+use starling_statistics::bandits::BatchNumber;
+use starling_statistics::bandits::periods::by_period;
 use starling_statistics::confidence::AsymptoticSequence;
 use starling_statistics::experiment::GuardrailSpec;
 use starling_statistics::verdict::{
@@ -352,7 +354,14 @@ impl GateInput<'_> {
             GuardrailSpec { metric: metric_of(self.rollout.spec.reward()), margin, alpha: bar.alpha };
         let nothing = starling_statistics::sums::ArmSums::default();
         let sums = |version| self.measures.rewards.get(&version).unwrap_or(&nothing);
-        let (stable, own) = (sums(self.rollout.stable()), sums(self.version));
+        // A bandit keeps all its weights in one stratum.
+        let slices = |version| self.measures.slices.get(&version).filter(|_| !self.rollout.is_clustered());
+        let periods = slices(self.rollout.stable())
+            .zip(slices(self.version))
+            .and_then(|arms| by_period(arms.into(), BatchNumber(0)).ok());
+        let [stable, own] = periods
+            .as_ref()
+            .map_or_else(|| [self.rollout.stable(), self.version].map(sums), <[_; 2]>::each_ref);
         guardrail
             .judge(stable, own, bar.samples_min, &AsymptoticSequence::DEFAULT)
             .unwrap_or_else(|error| Judgement::open(-margin, 0, error))

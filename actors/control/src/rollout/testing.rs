@@ -49,12 +49,16 @@ pub(crate) struct World {
 impl World {
     /// Returns a world with a rollout that has just begun.
     pub(crate) fn start(spec: RolloutSpec<VersionRef>) -> Self {
-        let mut cluster = TestState::default();
         let counts_missing =
             matches!(&spec.strategy, Strategy::AbTest(test) if test.metric.missing.is_some());
         let least =
             if counts_missing { starling_domain::rollouts::CLICKS_SINCE } else { FeatureLevel::new(5) };
         let level = spec.feature_level().max(least);
+        Self::start_at(level, spec)
+    }
+
+    pub(crate) fn start_at(level: FeatureLevel, spec: RolloutSpec<VersionRef>) -> Self {
+        let mut cluster = TestState::default();
         for _ in 0..3 {
             let ordinal = cluster.register("digits");
             cluster.ready("digits", ordinal);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::super::models::{Standing, TrafficLoss, set_standing};
 use super::super::routes::{self, fence};
 use super::super::{EntryContext, Epoch, LogTime, ModelName, Ordinal, RolloutName, State};
+use super::bandit_slices::cut_if_moved;
 use super::commands::RolloutEvent;
 use super::learning::{Learning, RewardCell, RewardSum, SLICES_AFTER_END};
 use super::spec::{RolloutSpec, Strategy};
@@ -56,6 +57,9 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
         RolloutEvent::RolloutPublished { name, weights, why: _, evidence } => {
             touch(state, context, name, |rollout| rollout.evidence.clone_from(evidence));
             reweigh(state, context, name, weights);
+            let now = state.cluster.log_time;
+            let level = state.cluster.feature_level;
+            touch(state, context, name, |rollout| cut_if_moved(rollout, now, level));
         }
         RolloutEvent::RolloutFinished { name, ending, weights, why, evidence } => {
             let (now, by_decision) = (state.cluster.log_time, is_by_decision(state));

@@ -4,6 +4,7 @@
 //! has the whole route, so each run can salt its draws anew, and still no client changes its version without
 //! need.
 
+mod bandit_slices;
 mod check;
 pub mod commands;
 pub mod credits;

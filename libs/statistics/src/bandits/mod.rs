@@ -19,6 +19,7 @@ pub mod epsilon;
 mod error;
 mod floor;
 mod initial_prior;
+pub mod periods;
 mod policy;
 mod prior;
 mod quadrature;

@@ -40,6 +40,11 @@ pub enum UnmetCondition {
         /// Required probability.
         need: f64,
     },
+    /// The arm leads only if all rewards are pooled. See [`super::periods`].
+    LeadWithinPeriods {
+        arm: ArmId,
+        rival: ArmId,
+    },
     /// The leading arm could still cost too much if it is not the best.
     ExpectedLoss {
         arm: ArmId,

@@ -361,6 +361,9 @@ fn waiting_in_words(input: &PlanInput<'_>, bandit: &Bandit, waiting: &UnmetCondi
             number(need),
             number(have)
         )),
+        UnmetCondition::LeadWithinPeriods { arm, rival } => {
+            Some(format!("{} to lead {} within the same periods of time too", label(arm)?, label(rival)?))
+        }
         UnmetCondition::ExpectedLoss { arm, have, below } => Some(format!(
             "an expected loss per decision below {} if {} gets everything, now {}",
             number(below),

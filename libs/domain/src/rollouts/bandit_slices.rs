@@ -1,0 +1,40 @@
+//! Begins a new slice of a bandit when its weights have moved far, so that arms can be compared within times of similar weights.
+
+use super::spec::Strategy;
+use super::{Rollout, RolloutEpoch};
+use crate::{FeatureLevel, LogTime};
+
+const SINCE: FeatureLevel = FeatureLevel::new(19);
+/// 20 percentage points.
+const MOVE_PPM_MIN: u32 = 200_000;
+/// Leaves as many cuts for dropping rewards.
+const CUTS_MAX: usize = 128;
+
+/// Call it after new weights were published.
+pub(super) fn cut_if_moved(rollout: &mut Rollout, now: LogTime, level: FeatureLevel) {
+    let Strategy::Bandit(bandit) = &rollout.spec.strategy else { return };
+    let start = rollout.slice_around(now).start;
+    // The discount of `halfLife` counts slices.
+    if level < SINCE
+        || bandit.half_life.is_some()
+        || start >= now
+        || rollout.learning.cuts().len() >= CUTS_MAX
+    {
+        return;
+    }
+    // The oldest epoch stands in for a forgotten one.
+    let at_start =
+        rollout.epochs.iter().rfind(|epoch| epoch.since <= start).or_else(|| rollout.epochs.first());
+    let Some((before, after)) = at_start.zip(rollout.epochs.last()) else { return };
+    let weight = |epoch: &RolloutEpoch, version| -> u32 {
+        let owned = epoch.table.intervals().iter().filter(|interval| interval.owner == version);
+        owned.map(|interval| interval.end - interval.start).sum()
+    };
+    if bandit
+        .arms
+        .iter()
+        .any(|arm| weight(before, arm.version).abs_diff(weight(after, arm.version)) >= MOVE_PPM_MIN)
+    {
+        rollout.learning.cut(now);
+    }
+}
