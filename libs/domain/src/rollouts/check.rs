@@ -9,7 +9,7 @@ use super::super::{
     FeatureLevel, Model, Ordinal, PartsPerMillion, Rejection, RolloutName, Route, Signature, VersionRef,
 };
 use super::field_units::as_written;
-use super::number_types::difference_at;
+use super::number_types::conflict_at;
 use super::spec::{
     ARMS_MAX, Arm, BanditPolicy, GATES_MAX, GUARDRAILS_MAX, Gate, GateTest, Guardrail, MaxDrop, Micro,
     Millis, Pause, Reward, RewardKind, RolloutSpec, STEPS_MAX, Strategy, Validation, WAIT_MAX,
@@ -292,9 +292,8 @@ fn check_signature(
     field: &str,
     level: FeatureLevel,
 ) -> Result<(), Problem> {
-    let signature = |ordinal| model.versions.get(&ordinal).map(|version| &version.signature);
-    let (Some(old), Some(new)) = (signature(stable), signature(to)) else { return Ok(()) };
-    let Some(tensor) = difference_at(level)(old, new) else { return Ok(()) };
+    let Some((old, new)) = model.versions.get(&stable).zip(model.versions.get(&to)) else { return Ok(()) };
+    let Some(tensor) = conflict_at(level, old, new) else { return Ok(()) };
     let (version, stable) = (label(model, to), label(model, stable));
     Err((field.to_owned(), SpecProblem::OtherSignature { version, stable, tensor }))
 }

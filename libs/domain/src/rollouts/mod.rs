@@ -37,7 +37,9 @@ pub(super) use evolving::{epoch_began, evolve, stage_in_force};
 pub(super) use finished::forget_unneeded;
 pub use learning::{FeedbackDelta, Learning, RewardCell, RewardSum, RewardTotals};
 pub use new_inputs::{NEW_INPUTS_SINCE, first_conflict, newly_required};
-pub use number_types::{Difference, NUMBER_TYPES_SINCE, difference_at};
+pub use number_types::{
+    NEW_CLASSES_SINCE, NUMBER_TYPES_SINCE, conflict_at, difference_at, with_open_classes,
+};
 pub use quality::QUALITY_GATES_SINCE;
 pub use spec::RolloutSpec;
 pub use stages::{Stage, StageKind};

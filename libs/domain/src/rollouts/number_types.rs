@@ -1,8 +1,8 @@
-//! Lets a version take over from one with other number types, as after a change of the library.
+//! Lets a version take over from one with other number types, as after a change of the library, or with other classes.
 
 use super::{NEW_INPUTS_SINCE, first_conflict, first_difference};
-use crate::models::{DataType, NameFinder};
-use crate::{FeatureLevel, Signature};
+use crate::models::{DataType, NameFinder, OutputClasses};
+use crate::{FeatureLevel, Signature, Version};
 
 /// Feature level from which nodes convert an input to the type of the version that answers.
 pub const NUMBER_TYPES_SINCE: FeatureLevel = FeatureLevel::new(17);
@@ -17,6 +17,33 @@ pub fn difference_at(level: FeatureLevel) -> Difference {
         level if level >= NEW_INPUTS_SINCE => first_conflict,
         _ => first_difference,
     }
+}
+
+/// Feature level from which an output with named classes may change its number of columns.
+pub const NEW_CLASSES_SINCE: FeatureLevel = FeatureLevel::new(19);
+
+/// Finds a tensor in which the new version breaks the callers of the old one at this feature level.
+pub fn conflict_at(level: FeatureLevel, old: &Version, new: &Version) -> Option<String> {
+    if level < NEW_CLASSES_SINCE {
+        return difference_at(level)(&old.signature, &new.signature);
+    }
+    let classes = [old, new].map(|version| version.classes.as_deref().unwrap_or_default());
+    difference_at(level)(&with_open_classes(&old.signature, classes), &new.signature)
+}
+
+/// Lets an output have any number of columns if one of two versions names their classes.
+pub fn with_open_classes(signature: &Signature, classes: [&[OutputClasses]; 2]) -> Signature {
+    let mut opened = signature.clone();
+    for output in &mut opened.outputs {
+        let is_named = classes
+            .into_iter()
+            .flatten()
+            .any(|known| known.output == output.name && known.pick.is_none() && !known.classes.is_empty());
+        if is_named && let [_, columns] = &mut output.shape[..] {
+            *columns = -1;
+        }
+    }
+    opened
 }
 
 /// Like [`first_conflict`], but accepts a wider numeric input, and a float output of another width.

@@ -17,6 +17,7 @@ use starling_api::version_settings::ModelOptions;
 use starling_control::duration;
 use starling_control::lookups::LookedUpColumns;
 use starling_control::percent::Percent;
+use starling_domain::rollouts::with_open_classes;
 use starling_engine::devices::Device;
 use starling_engine::{EngineContext, EngineOptions};
 use starling_rows::compare::{Differences, ModelPair, OutputDifferences};
@@ -277,7 +278,8 @@ fn live_version(
         }
         downloaded => downloaded?,
     };
-    report.add(match incompatibility(live.signature(), candidate.signature()) {
+    let of_live = with_open_classes(live.signature(), [live.model().classes(), candidate.model().classes()]);
+    report.add(match incompatibility(&of_live, candidate.signature()) {
         None => Check::passed(
             SIGNATURE,
             "its inputs and outputs can replace those of the live version".to_owned(),

@@ -203,6 +203,12 @@ impl Findings {
                     ));
                 }
             }
+            (None, None) if before.width != after.width && before.width.min(after.width) > 0 => {
+                self.warnings.push(format!(
+                    "output '{output}' has {} columns in {old}, and {} in {new}",
+                    before.width, after.width
+                ));
+            }
             _ => {}
         }
     }

@@ -12,7 +12,7 @@ use starling_domain::models::TrafficLoss;
 use starling_domain::rollouts::RolloutSpec;
 use starling_domain::rollouts::spec::Strategy;
 use starling_domain::rollouts::{
-    Difference, NEW_INPUTS_SINCE, NUMBER_TYPES_SINCE, difference_at, first_conflict, first_difference,
+    NEW_CLASSES_SINCE, NEW_INPUTS_SINCE, conflict_at, first_conflict, first_difference, with_open_classes,
 };
 use starling_domain::routes::shadows::Comparison;
 use starling_domain::{Command, FeatureLevel, Model, RolloutCommand, Route, RouteCommand, State, Version};
@@ -38,7 +38,7 @@ pub(super) async fn check(
 ) -> Result<String, Status> {
     let Command::Route(command) = command else { return Ok(String::new()) };
     let state = running.consensus.applied().state;
-    let difference = difference_at(state.cluster.feature_level);
+    let level = state.cluster.feature_level;
     match command {
         RouteCommand::Set { model, weights, .. } => {
             let Some(known) = state.models.get(model.as_str()) else { return Ok(String::new()) };
@@ -47,7 +47,7 @@ pub(super) async fn check(
             let route = state.routes.get(model.as_str());
             let live = route.and_then(|route| live(known, route));
             if !force && to.len() > 1 {
-                require_alike(&to, difference)?;
+                require_alike(&to, level)?;
                 // Until now, only the inputs that the versions share were compared.
                 if let Some((route, live)) =
                     route.zip(live).filter(|_| state.cluster.feature_level >= NEW_INPUTS_SINCE)
@@ -69,7 +69,7 @@ pub(super) async fn check(
             for (index, shadow) in shadows.iter().enumerate() {
                 let Some(version) = model.version(&shadow.version) else { continue };
                 let path = format!("shadows[{index}]");
-                require_stand_in(live, version, difference)
+                require_stand_in(live, version, level)
                     .map_err(|status| at(&format!("{path}.version"), &status))?;
                 require_outputs(live, &shadow.comparison)
                     .map_err(|status| at(&format!("{path}.comparison.outputs"), &status))?;
@@ -101,7 +101,8 @@ async fn require_ready_callers(
 ) -> Result<(), Status> {
     // These versions could share traffic without any help.
     let is_reordered = |version: &&Version| live.signature.reordered_matrix(&version.signature).is_some();
-    if require_alike(versions, first_difference).is_ok() && !versions.iter().any(is_reordered) {
+    // The first level accepts no change that callers would notice.
+    if require_alike(versions, FeatureLevel::default()).is_ok() && !versions.iter().any(is_reordered) {
         return Ok(());
     }
     let schema = RequestSchema::of(state, model, None);
@@ -134,7 +135,14 @@ pub(super) fn with_rollout_warning(notice: String, state: &State, command: &Comm
     let Command::Rollout(RolloutCommand::Start { spec, .. }) = command else { return notice };
     let signature = |version| Some(&state.models.get(spec.model.as_str())?.version(version)?.signature);
     let pair = signature(&spec.from).zip(spec.candidate().and_then(signature));
-    let other_types = pair.filter(|(old, new)| first_conflict(old, new).is_some()).map(|(old, new)| {
+    let classes = [Some(&spec.from), spec.candidate()].map(|version| {
+        version
+            .and_then(|version| state.models.get(spec.model.as_str())?.version(version)?.classes.as_deref())
+            .unwrap_or_default()
+    });
+    let with_other_types =
+        pair.filter(|(old, new)| first_conflict(&with_open_classes(old, classes), new).is_some());
+    let other_types = with_other_types.map(|(old, new)| {
         format!(
             "number types change: {}; inputs are converted, each version answers in its own types, and the inference log has a field for each type",
             differences(old, new)
@@ -201,14 +209,14 @@ fn weighted<'a>(model: &'a Model, weights: impl Iterator<Item = (&'a VersionRef,
 
 /// Refuses weights between versions that do not accept the same requests. A single version with the whole
 /// weight may differ from the previous one.
-fn require_alike(versions: &[&Version], difference: Difference) -> Result<(), Status> {
+fn require_alike(versions: &[&Version], level: FeatureLevel) -> Result<(), Status> {
     let Some((heaviest, others)) = versions.split_first() else { return Ok(()) };
     let refused = |one: &Version, others: &[&Version]| {
-        others.iter().find_map(|other| require_stand_in(one, other, difference).err())
+        others.iter().find_map(|other| require_stand_in(one, other, level).err())
     };
     // The heaviest version may accept the requests of two others that do not accept each other's.
     let is_accepted_by_all =
-        |one: &&Version| versions.iter().all(|other| difference(&one.signature, &other.signature).is_none());
+        |one: &&Version| versions.iter().all(|other| conflict_at(level, one, other).is_none());
     let refused = match refused(heaviest, others) {
         None if !versions.iter().any(is_accepted_by_all) => {
             (1..).zip(others).find_map(|(next, one)| refused(one, &others[next..]))
@@ -253,23 +261,43 @@ pub(super) fn require_successor(
     level: FeatureLevel,
 ) -> Result<(), Status> {
     let (old, new) = (&stable.signature, &candidate.signature);
-    if difference_at(level)(old, new).is_none() {
+    if conflict_at(level, stable, candidate).is_none() {
         return Ok(());
     }
-    let advice = match difference_at(NUMBER_TYPES_SINCE)(old, new) {
+    let advice = match conflict_at(NEW_CLASSES_SINCE, stable, candidate) {
         Some(_) => "push a version with the same signature",
-        None => "upgrade all nodes so that versions may take different inputs and number types",
+        None => {
+            "upgrade all nodes so that versions may take different inputs and number types, or gain classes"
+        }
     };
     let differences = differences(old, new);
     Err(Status::invalid_argument(format!(
-        "version '{}' cannot answer the requests of '{}': {differences}; {advice}, or go from step to step with `starling route set --force`",
-        candidate.label, stable.label
+        "version '{}' cannot answer the requests of '{}': {differences}; {advice}, or go from step to step with `starling route set --force`{}",
+        candidate.label,
+        stable.label,
+        advice_on_classes(stable, candidate)
     )))
 }
 
-fn require_stand_in(one: &Version, other: &Version, difference: Difference) -> Result<(), Status> {
+/// Ends a refusal. Empty unless it is about the number of an output's columns.
+pub(super) fn advice_on_classes(old: &Version, new: &Version) -> &'static str {
+    let conflict = conflict_at(NEW_CLASSES_SINCE, old, new);
+    let columns = |version: &Version| {
+        let output =
+            version.signature.outputs.iter().find(|output| Some(&output.name) == conflict.as_ref())?;
+        if let [_, columns] = output.shape[..] { Some(columns) } else { None }
+    };
+    let differs = columns(old).zip(columns(new)).is_some_and(|(old, new)| old != new);
+    if differs {
+        "; if the columns are classes, name them with --classes, and their number may change"
+    } else {
+        ""
+    }
+}
+
+fn require_stand_in(one: &Version, other: &Version, level: FeatureLevel) -> Result<(), Status> {
     // One version may accept more than the other. Then requests for the other are accepted by both.
-    let is_other = |old: &Version, new: &Version| difference(&old.signature, &new.signature).is_some();
+    let is_other = |old: &Version, new: &Version| conflict_at(level, old, new).is_some();
     if !is_other(one, other) || !is_other(other, one) {
         return Ok(());
     }
@@ -320,7 +348,7 @@ mod tests {
         ] {
             let [a, b, c] = shapes;
             let versions = [version("a", a), version("b", b), version("c", c)];
-            let checked = require_alike(&versions.iter().collect::<Vec<_>>(), first_difference);
+            let checked = require_alike(&versions.iter().collect::<Vec<_>>(), FeatureLevel::default());
             let said = checked.err().map(|status| status.message().to_owned()).unwrap_or_default();
             assert!(
                 said.starts_with(expected) && said.is_empty() == expected.is_empty(),

@@ -2,7 +2,7 @@
 
 use starling_api::signature_diff::differences;
 use starling_domain::models::{CLASSES_SINCE, OutputClasses, VersionSettings};
-use starling_domain::rollouts::{NUMBER_TYPES_SINCE, difference_at};
+use starling_domain::rollouts::{NEW_CLASSES_SINCE, conflict_at};
 use starling_domain::{
     Command, Model, ModelCommand, ModelName, Phase, RolloutCommand, Signature, State, Version, VersionLabel,
     VersionRef,
@@ -13,6 +13,7 @@ use starling_serving::request_schema::RequestSchema;
 use tonic::Status;
 
 use super::super::new_inputs::{self, CallerChanges};
+use super::super::signature_compatibility::advice_on_classes;
 use super::{Caller, commands, invalid, lists, with_findings};
 use crate::servers::Node;
 use crate::servers::errors::propose_status;
@@ -108,11 +109,12 @@ fn check_callers(
     (live, new): (&Version, &Version),
     named: &[String],
 ) -> Result<(), Status> {
-    if difference_at(NUMBER_TYPES_SINCE)(&live.signature, &new.signature).is_some() {
+    if conflict_at(NEW_CLASSES_SINCE, live, new).is_some() {
         return Err(Status::invalid_argument(format!(
-            "the model cannot answer the requests of '{}': {}; save it with the same inputs and outputs, or release it under another name",
+            "the model cannot answer the requests of '{}': {}; save it with the same inputs and outputs, or release it under another name{}",
             live.label,
-            differences(&live.signature, &new.signature)
+            differences(&live.signature, &new.signature),
+            advice_on_classes(live, new)
         )));
     }
     let changes = CallerChanges::between(&RequestSchema::of(state, model, None), live, new);
