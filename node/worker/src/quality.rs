@@ -5,6 +5,7 @@ use std::io::{BufWriter, Write};
 use std::sync::Arc;
 
 use starling_control::inference_log::Hasher;
+use starling_control::inference_log::names::is_match;
 use starling_control::inference_log::quality::{ComparisonRequest, QualityWork, why_not_replayed};
 use starling_domain::Signature;
 use starling_engine::score::{is_label, is_probability, score_rank};
@@ -21,6 +22,7 @@ use crate::scoring::pipeline;
 /// Writes the report to the task's file.
 pub(super) async fn measure(task: QualityWork) -> Result<(), RowsError> {
     let QualityWork { request, predictions, shadows, hash_key, hashed, dropped, out } = task;
+    let redacted = [&hashed[..], &dropped].concat();
     let log = LogFiles::open(&predictions).await?;
     let pair = match request.comparison {
         None => None,
@@ -45,6 +47,7 @@ pub(super) async fn measure(task: QualityWork) -> Result<(), RowsError> {
         recording: &LoggedTables { model: request.model, tables: predictions },
         log,
         hash: Box::new(move |value| hasher.hash(value)),
+        is_redacted: &|name| is_match(&redacted, name),
         names: OutputNames { is_label, is_probability, score_rank },
         draw_of: |id| {
             let decision = id.parse::<starling_domain::decision::Decision>().ok()?;

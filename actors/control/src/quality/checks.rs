@@ -4,6 +4,7 @@ use starling_domain::{Model, State};
 use starling_engine::output_ref::OutputRef;
 use starling_serving::request_schema::RequestSchema;
 
+use super::custom::NOT_FOR_RANKERS;
 use super::{LabelSource, Quality, document_of};
 use crate::inference_log::{Capture, names};
 use crate::resources::FieldError;
@@ -81,6 +82,9 @@ impl Quality {
 
     /// Checks that the model has the fields and outputs that are named.
     pub fn check_names(&self, state: &State, model: &Model) -> Result<(), FieldError> {
+        if !self.custom_metrics.is_empty() && self.ranking(state, model.name.as_str()).is_some() {
+            return Err(FieldError::new("quality.customMetrics", NOT_FOR_RANKERS));
+        }
         match (self.k, self.ranking(state, model.name.as_str())) {
             (Some(_), None) => return Err(wrong("k", "is for a model with `rank`")),
             (Some(k), Some(ranking)) if k > ranking.top => {

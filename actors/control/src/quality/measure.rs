@@ -15,6 +15,7 @@ use starling_statistics::quality::{Period, QualityQuery, RankingQuery, ScoreClas
 use tokio::sync::Semaphore;
 
 use super::Quality;
+use super::custom::NOT_FOR_RANKERS;
 use super::meaning::Meaning;
 use super::response::{self, Confidence};
 use crate::inference_log::node_log::{InferenceLog, InferenceLogError};
@@ -164,6 +165,7 @@ impl Quality {
         }
         let subject =
             query.versions.first().map_or_else(|| model.clone(), |version| format!("{model} {version}"));
+        let ignores_custom = query.ranking.is_some() && !self.custom_metrics.is_empty();
         let is_waited_for = confidence == Confidence::Report;
         let work =
             WorkerRequest { model: model.clone(), query, places, databases, comparison, is_waited_for };
@@ -173,6 +175,7 @@ impl Quality {
         if report.groups.is_empty() && report.comparison.as_ref().is_none_or(|compared| compared.rows == 0) {
             response.notes.insert(0, no_predictions(&subject, self));
         }
+        response.notes.extend(ignores_custom.then(|| format!("`customMetrics` {NOT_FOR_RANKERS}.")));
         Ok(response)
     }
 }

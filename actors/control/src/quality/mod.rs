@@ -7,12 +7,14 @@
 //! ```
 
 mod checks;
+pub mod custom;
 pub mod gate_checks;
 pub mod meaning;
 pub mod measure;
 pub mod monitor;
 pub mod response;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
@@ -22,9 +24,11 @@ use schemars::JsonSchema;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
+use starling_domain::rollouts::CUSTOM_METRICS_SINCE;
 use starling_domain::{FeatureLevel, ResourceKey, State};
 use starling_statistics::quality::{LabelTable, Pick, QualityQuery, Task};
 
+use self::custom::CustomMetricSpec;
 use crate::alerts::QUALITY_SINCE;
 use crate::duration::Lasting;
 use crate::explanations::ClassLabel;
@@ -86,6 +90,9 @@ pub struct Quality {
     /// For a model with `rank`: the number of items that NDCG, MRR and the hit rate count. The default is `rank.top`.
     #[serde(default)]
     pub k: Option<u32>,
+    /// Up to four metrics of your own, by name. Reports, gates and alerts can use them.
+    #[serde(default, rename = "customMetrics")]
+    pub custom_metrics: BTreeMap<String, CustomMetricSpec>,
 }
 
 /// The label that counts, of several that follow a prediction within `after`.
@@ -293,6 +300,7 @@ impl Quality {
             unit: self.unit.clone(),
             segments: self.segments.clone(),
             categorical: self.categorical.clone(),
+            custom_metrics: self.custom_queries(),
             ..QualityQuery::default()
         }
     }
@@ -313,6 +321,7 @@ impl Kind for Quality {
     const SINCE: FeatureLevel = QUALITY_SINCE;
 
     fn check(&self) -> Result<(), FieldError> {
+        self.check_custom_metrics()?;
         let mut names = self.logged_fields().chain(self.outputs()).collect::<Vec<_>>();
         if let Some(table) = self.table() {
             table.check()?;
@@ -360,6 +369,9 @@ impl Kind for Quality {
     }
 
     fn needs(&self) -> FeatureLevel {
+        if !self.custom_metrics.is_empty() {
+            return CUSTOM_METRICS_SINCE;
+        }
         if self.k.is_some() {
             return Ranking::SINCE;
         }

@@ -3,13 +3,14 @@
 use std::cmp::Ordering;
 
 use starling_proto::admin::{
-    CalibrationBin, ClassCoverage, ClassQuality, ComparisonCounts, ConfusionCell, CurvePoint, LabelCounts,
-    QualityComparison, QualityDifference, QualityGroup, QualityMetric, QualityResponse, RecentPredictions,
+    CalibrationBin, ClassCoverage, ClassQuality, ComparisonCounts, ConfusionCell, CurvePoint,
+    CustomQualityMetric, LabelCounts, QualityComparison, QualityDifference, QualityGroup, QualityMetric,
+    QualityResponse, RecentPredictions,
 };
 use starling_statistics::Alpha;
 use starling_statistics::quality::{
-    ConfusionMatrix, Group, Measured, Metric, MetricValues, PairedComparison, Period, QualityReport,
-    UnusableCause,
+    ConfusionMatrix, CustomMetric, Group, Measured, Metric, MetricValues, PairedComparison, Period,
+    QualityReport, UnusableCause,
 };
 
 /// Stands for the value of a segment in rows that have none.
@@ -38,7 +39,7 @@ pub fn from_report(
     let groups = |has_period: bool, has_segment: bool| {
         let is_wanted =
             |group: &&Group| group.period.is_some() == has_period && group.segment.is_some() == has_segment;
-        report.groups.iter().filter(is_wanted).map(|one| group(one, range, alpha)).collect::<Vec<_>>()
+        report.groups.iter().filter(is_wanted).map(|one| group(report, one, range, alpha)).collect::<Vec<_>>()
     };
     let [periods, segment_periods] = [false, true].map(|has_segment| {
         let mut periods = groups(true, has_segment);
@@ -50,7 +51,13 @@ pub fn from_report(
         rows: recent.rows,
         non_finite: recent.non_finite_rows,
     });
+    let custom_metrics = report.custom_names.iter().map(|(metric, name)| CustomQualityMetric {
+        name: name.clone(),
+        higher_is_better: metric.is_better_if_larger() == Some(true),
+        reads_prediction: metric.is_of_classes(),
+    });
     QualityResponse {
+        custom_metrics: custom_metrics.collect(),
         model: model.to_owned(),
         task: report.task.map(|task| task.name().to_owned()).unwrap_or_default(),
         positive: report.positive.clone().unwrap_or_default(),
@@ -60,7 +67,7 @@ pub fn from_report(
         periods,
         segment_periods,
         segments: groups(false, true),
-        comparison: report.comparison.as_ref().map(|one| comparison(one, alpha)),
+        comparison: report.comparison.as_ref().map(|one| comparison(report, one, alpha)),
         notes: report.notes.clone(),
         labels: report.labels.map(|counts| LabelCounts {
             read: counts.read,
@@ -78,6 +85,23 @@ pub fn from_report(
         uneven_coverage: report.is_coverage_uneven,
         recent: recent.collect(),
     }
+}
+
+/// The built-in metrics, and the custom ones of this response, each with its name.
+pub fn named_metrics(response: &QualityResponse) -> impl Iterator<Item = (&str, Metric)> {
+    let custom = response.custom_metrics.iter().zip(0..=u8::MAX).map(|(custom, index)| {
+        let metric = CustomMetric {
+            index,
+            is_better_if_larger: custom.higher_is_better,
+            reads_prediction: custom.reads_prediction,
+        };
+        (custom.name.as_str(), Metric::Custom(metric))
+    });
+    Metric::ALL.into_iter().map(|metric| (metric.name(), metric)).chain(custom)
+}
+
+pub fn find_metric(response: &QualityResponse, name: &str) -> Option<Metric> {
+    named_metrics(response).find(|(known, _)| *known == name).map(|(_, metric)| metric)
 }
 
 /// Says what became of the labels, such as `1200 read, 1200 matched, …`. `number` formats a count.
@@ -101,7 +125,7 @@ pub fn label_account(response: &QualityResponse, number: impl Fn(u64) -> String)
     Some(format!("{}; {} predictions unusable", counts.join(", "), number(response.unusable)))
 }
 
-fn group(group: &Group, range: Period, alpha: Alpha) -> QualityGroup {
+fn group(report: &QualityReport, group: &Group, range: Period, alpha: Alpha) -> QualityGroup {
     let (period, segment) = (group.period.unwrap_or(range), group.segment.as_ref());
     let calibration = group.calibration.iter().map(|bin| CalibrationBin {
         from: bin.from,
@@ -115,8 +139,9 @@ fn group(group: &Group, range: Period, alpha: Alpha) -> QualityGroup {
         rows: class.rows,
         labeled: class.labelled_rows,
     });
-    let metrics =
-        |all: &MetricValues| all.iter().map(|(name, measured)| metric(*name, measured, alpha)).collect();
+    let metrics = |all: &MetricValues| {
+        all.iter().map(|(name, measured)| metric(report.name_of(*name), measured, alpha)).collect()
+    };
     let classes = group.classes.iter().map(|class| {
         let curve = class.curve.iter().map(|point| CurvePoint {
             threshold: point.threshold,
@@ -160,8 +185,8 @@ fn cells(matrix: &ConfusionMatrix) -> Vec<ConfusionCell> {
     rows.collect()
 }
 
-fn metric(metric: Metric, measured: &Measured, alpha: Alpha) -> QualityMetric {
-    let name = metric.name().to_owned();
+fn metric(name: &str, measured: &Measured, alpha: Alpha) -> QualityMetric {
+    let name = name.to_owned();
     match measured {
         Ok(estimate) => {
             let interval = estimate.interval(alpha);
@@ -172,20 +197,21 @@ fn metric(metric: Metric, measured: &Measured, alpha: Alpha) -> QualityMetric {
     }
 }
 
-fn comparison(comparison: &PairedComparison, alpha: Alpha) -> QualityComparison {
+fn comparison(report: &QualityReport, comparison: &PairedComparison, alpha: Alpha) -> QualityComparison {
     let PairedComparison { baseline, candidate, .. } = comparison;
     let differences = |[of_baseline, of_candidate, differences]: [&MetricValues; 3]| {
         let difference = |(name, measured): (&Metric, &Measured)| {
-            let of =
-                |metrics: &MetricValues| metrics.get(name).map(|measured| metric(*name, measured, alpha));
-            let difference = metric(*name, measured, alpha);
+            let of = |metrics: &MetricValues| {
+                metrics.get(name).map(|measured| metric(report.name_of(*name), measured, alpha))
+            };
+            let difference = metric(report.name_of(*name), measured, alpha);
             let better = match (sign(&difference), name.is_better_if_larger()) {
                 (Ordering::Equal, _) | (_, None) => "",
                 (Ordering::Greater, Some(true)) | (Ordering::Less, Some(false)) => candidate.version.as_str(),
                 _ => baseline.version.as_str(),
             };
             QualityDifference {
-                name: name.name().to_owned(),
+                name: report.name_of(*name).to_owned(),
                 baseline: of(of_baseline),
                 candidate: of(of_candidate),
                 difference: Some(difference),

@@ -8,6 +8,7 @@ mod bandit_slices;
 mod check;
 pub mod commands;
 pub mod credits;
+mod custom_metric;
 mod deciding;
 mod evolving;
 mod field_units;
@@ -32,6 +33,7 @@ pub use check::{
 };
 pub use commands::{RolloutCommand, RolloutEvent};
 pub use credits::Credits;
+pub use custom_metric::{CUSTOM_METRICS_SINCE, CustomMetricName, InvalidMetricName};
 pub(super) use deciding::{decide, require_no_owner};
 pub(super) use evolving::{epoch_began, evolve, stage_in_force};
 pub(super) use finished::forget_unneeded;

@@ -45,6 +45,19 @@ pub(super) struct TableCondition {
     pub of_requests: BTreeSet<String>,
 }
 
+/// Parses a text that is one expression over the fields of the log.
+pub(crate) fn parse_expression(sql: &str) -> Result<Expr, RowsError> {
+    let invalid = |error: &dyn std::fmt::Display| RowsError::Refused(error.to_string());
+    let mut tokens = Tokenizer::new(&GenericDialect {}, sql).tokenize().map_err(|error| invalid(&error))?;
+    quote_field_names(&mut tokens);
+    let mut parser = Parser::new(&GenericDialect {}).with_tokens(tokens);
+    let expr = parser.parse_expr().map_err(|error| invalid(&error))?;
+    match parser.peek_token().token {
+        Token::EOF => Ok(expr),
+        rest => Err(RowsError::Refused(format!("it should end before '{rest}'"))),
+    }
+}
+
 impl RowCondition {
     /// Parses the SQL. `hash` must be the function that hashed the recorded values.
     pub fn parse(
@@ -56,15 +69,7 @@ impl RowCondition {
                 "the condition is not understood: {reason}; an example is inputs.customer_id = 'c-17'"
             ))
         };
-        let tokens = Tokenizer::new(&GenericDialect {}, sql).tokenize();
-        let mut tokens = tokens.map_err(|error| wrong(error.to_string()))?;
-        quote_field_names(&mut tokens);
-        let mut parser = Parser::new(&GenericDialect {}).with_tokens(tokens);
-        let mut expr = parser.parse_expr().map_err(|error| wrong(error.to_string()))?;
-        let rest = parser.peek_token().token;
-        if rest != Token::EOF {
-            return Err(wrong(format!("it should end before '{rest}'")));
-        }
+        let mut expr = parse_expression(sql).map_err(|error| wrong(error.to_string()))?;
         if let ControlFlow::Break(part) = expr.visit(&mut Paths) {
             return Err(wrong(format!("{part} is not the name of a column or of a field")));
         }

@@ -4,7 +4,7 @@
 mod auc;
 pub mod cases;
 pub(crate) mod column_names;
-mod condition;
+pub(crate) mod condition;
 mod events_table;
 mod joined_tables;
 mod label_joins;

@@ -36,6 +36,8 @@ enum Spread {
     Logarithm(f64),
     /// The normal interval of the value's logit, which has this standard error.
     Logit(f64),
+    /// The normal interval, widened by 0.75 z² `scale`. A sample that lacks the rare large amounts looks too certain.
+    Skewed { error: f64, scale: f64 },
 }
 
 impl Estimate {
@@ -57,6 +59,10 @@ impl Estimate {
     pub(super) fn f1(true_positives: u64, errors: u64) -> Option<Self> {
         let (hits, trials) = (true_positives as f64, (true_positives + errors) as f64);
         (trials > 0.0).then(|| Self { value: 2.0 * hits / (hits + trials), spread: Spread::F1(trials) })
+    }
+
+    pub(super) fn skewed(value: f64, error: f64, scale: f64) -> Self {
+        Self { value, spread: Spread::Skewed { error, scale } }
     }
 
     pub(super) fn root(value: f64, standard_error: f64) -> Self {
@@ -125,6 +131,7 @@ impl Estimate {
                 2.0 * share / (1.0 + share)
             }
             Spread::Normal { error, least, most } => (self.value + z * error).max(least).min(most),
+            Spread::Skewed { error, scale } => self.value + z * (error + 0.75 * z.abs() * scale),
             Spread::Root(error) => (self.value * self.value + z * error).max(0.0).sqrt(),
             Spread::Logarithm(error) => (self.value * (z * error).exp()).min(f64::MAX),
             Spread::Logit(error) => 1.0 / (1.0 + (1.0 - self.value) / self.value * (-z * error).exp()),

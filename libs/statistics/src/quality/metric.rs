@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::CustomMetric;
+
 /// The kind of prediction that a model makes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -72,6 +74,9 @@ pub enum Metric {
     Mape,
     /// 1 minus the squared errors as a share of those of always predicting the mean label.
     R2,
+    /// The report has its name.
+    #[serde(untagged)]
+    Custom(CustomMetric),
 }
 
 impl Metric {
@@ -117,6 +122,12 @@ impl Metric {
             Self::Ndcg => ("ndcg", "NDCG", Ideal::Larger, true),
             Self::Mrr => ("mrr", "MRR", Ideal::Larger, true),
             Self::HitRate => ("hitRate", "Hit rate", Ideal::Larger, true),
+            Self::Custom(custom) => (
+                "customMetric",
+                "Custom metric",
+                if custom.is_better_if_larger { Ideal::Larger } else { Ideal::Smaller },
+                false,
+            ),
             Self::Coverage => ("labelCoverage", "Label coverage", Ideal::Larger, true),
         }
     }
@@ -147,7 +158,14 @@ impl Metric {
     /// Whether it is computed from the predicted classes, and not from scores.
     #[must_use]
     pub const fn is_of_classes(self) -> bool {
-        matches!(self, Self::Accuracy | Self::Precision | Self::Recall | Self::F1)
+        matches!(
+            self,
+            Self::Accuracy
+                | Self::Precision
+                | Self::Recall
+                | Self::F1
+                | Self::Custom(CustomMetric { reads_prediction: true, .. })
+        )
     }
 
     #[must_use]

@@ -7,6 +7,7 @@ mod by_class;
 pub mod class_names;
 mod classification;
 mod coverage;
+mod custom;
 mod estimate;
 mod failures;
 pub mod lists;
@@ -20,6 +21,7 @@ mod units;
 
 pub use classification::{ClassSample, LostClasses};
 pub use coverage::{Coverage, ScoreSums};
+pub use custom::{CustomMetric, CustomQuery, RatioSample, RatioTerm};
 pub use estimate::{Estimate, Measured};
 pub use failures::{DrawnRequests, add_failures};
 pub use metric::{Ideal, Metric, Task};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Period, Task};
+use super::{CustomQuery, Period, Task};
 
 /// Fields of the inference log are named as in SQL (`inputs.country`, `request_id`), or without their prefix.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -60,6 +60,7 @@ pub struct QualityQuery {
     pub versions: Vec<String>,
     /// Set if the returned lists of a ranker are measured, and not its single rows.
     pub ranking: Option<RankingQuery>,
+    pub custom_metrics: Vec<CustomQuery>,
 }
 
 /// An output that is a matrix with named classes, or one element of such a matrix.

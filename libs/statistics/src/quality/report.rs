@@ -19,6 +19,8 @@ pub struct QualityReport {
     /// in a comparison.
     pub groups: Vec<Group>,
     pub comparison: Option<PairedComparison>,
+    /// The name of each custom metric.
+    pub custom_names: BTreeMap<Metric, String>,
     /// Predictions in the time range that do not count yet, because they are younger than `after`.
     pub pending_rows: u64,
     /// For each version, its predictions in a range of the same length that ends now, whether they have labels or not.
@@ -34,6 +36,19 @@ pub struct QualityReport {
     pub unusable_rows: u64,
     /// Warnings for the user as whole sentences, such as that no key of the labels matches a prediction.
     pub notes: Vec<String>,
+}
+
+impl QualityReport {
+    /// The metrics of the task, and the custom ones.
+    #[must_use]
+    pub fn metrics(&self) -> Vec<Metric> {
+        self.task.iter().flat_map(|task| task.metrics()).chain(self.custom_names.keys()).copied().collect()
+    }
+
+    #[must_use]
+    pub fn name_of(&self, metric: Metric) -> &str {
+        self.custom_names.get(&metric).map_or_else(|| metric.name(), String::as_str)
+    }
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -134,13 +134,14 @@ fn needs_more_events(metric: Metric, events: u64, difference: Difference, margin
         Difference::Unknown => false,
         Difference::UndefinedForCandidate | Difference::UndefinedForStable => {
             events
-                < if matches!(metric, Metric::Precision | Metric::F1) {
+                < if matches!(metric, Metric::Precision | Metric::F1 | Metric::Custom(_)) {
                     EVENTS_FOR_PRECISION
                 } else {
                     UNITS_MIN as u64
                 }
         }
-        Difference::Known(_) if matches!(metric, Metric::Accuracy) => false,
+        // The interval of a custom metric allows for few events already.
+        Difference::Known(_) if matches!(metric, Metric::Accuracy | Metric::Custom(_)) => false,
         Difference::Known(advantage) => {
             let passes = |labels| {
                 quality(PairedAdvantage { labels, ..advantage }, margin, alpha).verdict == Verdict::Pass

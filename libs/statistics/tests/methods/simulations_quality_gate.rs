@@ -4,7 +4,9 @@
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use starling_statistics::Alpha;
-use starling_statistics::quality::{ClassSample, Coverage, Estimate, LabelledSample, Metric, Units};
+use starling_statistics::quality::{
+    ClassSample, Coverage, CustomMetric, Estimate, LabelledSample, Metric, RatioSample, RatioTerm, Units,
+};
 use starling_statistics::verdict::{
     Difference, Evidence, LabelAccount, PairedAdvantage, Verdict, evidence, labels_needed, quality,
     standard_error_of,
@@ -210,4 +212,39 @@ fn a_few_frauds_do_not_let_a_worse_recall_pass() {
         }
         assert!(recall_passes(frauds, 0.05, 0.0, 0.15) >= 0.8, "{frauds}");
     }
+}
+
+/// The share of runs that pass a gate on money caught, with log-normal amounts, a recall of 0.7 and a margin of 0.05.
+fn money_passes(frauds: u64, sigma: f64, caught_by_candidate: f64) -> f64 {
+    let metric = Metric::Custom(CustomMetric { index: 0, is_better_if_larger: true, reads_prediction: true });
+    let mut random = StdRng::seed_from_u64(frauds);
+    let mut passes = || {
+        let draws = Vec::from_iter(
+            (0..frauds).map(|_| (random.random::<f64>(), (sigma * normal(&mut random)).exp())),
+        );
+        let sample = |recall: f64| {
+            let term = |&(draw, amount): &(f64, f64)| RatioTerm {
+                numerator: Some(f64::from(draw < recall) * amount),
+                denominator: amount,
+            };
+            RatioSample::new(draws.iter().map(term).collect())
+        };
+        let difference =
+            sample(caught_by_candidate).difference(&sample(0.7), &Units::default(), Some(frauds)).unwrap();
+        let interval = difference.interval(ALPHA);
+        let advantage =
+            PairedAdvantage::of(metric, [difference.value, interval.lower(), interval.upper()], 200 * frauds);
+        quality(advantage, 0.05, ALPHA).verdict == Verdict::Pass
+    };
+    let passed = (0..ROUNDS).filter(|_| passes()).count() as f64 / ROUNDS as f64;
+    println!("{frauds} frauds, sigma {sigma}, recall {caught_by_candidate}: {passed:.3} pass");
+    passed
+}
+
+#[test]
+fn a_custom_gate_on_money_caught_keeps_its_level_and_has_power() {
+    for (frauds, sigma) in [(100, 1.0), (500, 1.0), (500, 1.5)] {
+        assert!(money_passes(frauds, sigma, 0.65) <= 0.05);
+    }
+    assert!(money_passes(500, 1.5, 0.85) >= 0.8);
 }

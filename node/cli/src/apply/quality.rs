@@ -20,6 +20,14 @@ pub async fn check(server: &str, documents: &[Document]) -> Result<(), CliError>
     if models.is_empty() {
         return Ok(());
     }
+    #[cfg(feature = "tables")]
+    for document in documents.iter().filter(|document| document.key.kind.as_str() == Quality::NAME) {
+        for (name, metric) in spec::<Quality>(&document.text).unwrap_or_default().custom_metrics {
+            starling_rows::quality::logged::Formula::parse(&metric.sql).map_err(|error| {
+                CliError::Local(format!("model {}: quality.customMetrics.{name}: {error}", document.key.name))
+            })?;
+        }
+    }
     // A node of an older release does not know the kind, and refuses the document itself.
     let Ok(qualities) = after_apply::<Quality>(server, documents).await else { return Ok(()) };
     if qualities.is_empty() {

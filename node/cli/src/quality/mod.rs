@@ -5,12 +5,11 @@ mod csv;
 use std::time::Duration;
 
 use clap::Args;
-use clap::builder::PossibleValuesParser;
 use indicatif::HumanCount;
 use starling_api::client::connection::admin;
 use starling_control::duration;
 use starling_control::periods::Every;
-use starling_control::quality::response::label_account;
+use starling_control::quality::response::{find_metric, label_account, named_metrics};
 use starling_control::signals::{Signal, decimals};
 use starling_proto::admin::{
     QualityComparison, QualityDifference, QualityGroup, QualityMetric, QualityRequest, QualityResponse,
@@ -49,7 +48,7 @@ pub struct QualityArgs {
     #[command(flatten)]
     periods: PeriodArgs,
     /// Metrics to show for periods and segments. The first one orders the segments, worst first
-    #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = PossibleValuesParser::new(all_metrics()))]
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
     metric: Vec<String>,
     /// Output format. `wide` shows all metrics, classes and segments
     #[arg(short, long, value_enum, default_value_t)]
@@ -90,6 +89,12 @@ pub async fn run(server: &str, args: QualityArgs) -> Result<(), CliError> {
     {
         return Err(too_old("calendar periods"));
     }
+    if let Some(unknown) = metric.iter().find(|name| find_metric(&response, name).is_none()) {
+        let known = Vec::from_iter(named_metrics(&response).map(|(name, _)| name)).join(", ");
+        return Err(CliError::Local(format!(
+            "--metric has the invalid value '{unknown}'; possible values: {known}"
+        )));
+    }
     match format.document() {
         Some(format) => return output::print_document(format, &response),
         None if format == ReportFormat::Csv => csv::print(&response, &metric, &periods)?,
@@ -117,9 +122,13 @@ fn lines(
         vec![format!("model {model}: predictions from {from} to {until}{positive}; 95% intervals")];
     let account = label_account(response, |count| HumanCount(count).to_string());
     lines.extend(account.map(|account| format!("labels: {account}")));
-    let names = metric_names(&response.versions);
+    let names = metric_names(response);
     let shown: Vec<&str> = match chosen {
-        [] => names.iter().copied().filter(|name| is_wide || HEADLINE.contains(name)).collect(),
+        [] => names
+            .iter()
+            .copied()
+            .filter(|name| is_wide || HEADLINE.contains(name) || Metric::named(name).is_none())
+            .collect(),
         chosen => chosen.iter().map(String::as_str).collect(),
     };
     let sections = [
@@ -127,7 +136,7 @@ fn lines(
         versions(&response.versions, &names),
         classes(&response.versions, is_wide || response.task == "multiclass"),
         groups("period from", Vec::from_iter(&response.periods), &shown, |period| time(period.from_unix_us)),
-        segments(&response.segments, &shown, is_wide),
+        segments(response, &shown, is_wide),
     ];
     for section in sections.into_iter().filter(|section| !section.is_empty()) {
         lines.push(String::new());
@@ -136,14 +145,11 @@ fn lines(
     lines
 }
 
-/// Without coverage.
-fn all_metrics() -> impl Iterator<Item = &'static str> {
-    Metric::ALL.into_iter().filter(|metric| *metric != Metric::Coverage).map(Metric::name)
-}
-
 /// The metrics that any version has, without coverage.
-fn metric_names(versions: &[QualityGroup]) -> Vec<&'static str> {
-    all_metrics().filter(|name| versions.iter().any(|version| find(version, name).is_some())).collect()
+fn metric_names(response: &QualityResponse) -> Vec<&str> {
+    let names =
+        named_metrics(response).filter(|(_, metric)| *metric != Metric::Coverage).map(|(name, _)| name);
+    names.filter(|name| response.versions.iter().any(|version| find(version, name).is_some())).collect()
 }
 
 fn find<'a>(group: &'a QualityGroup, name: &str) -> Option<&'a QualityMetric> {
@@ -208,12 +214,13 @@ fn reasons<'a>(subject: &str, metrics: impl IntoIterator<Item = &'a QualityMetri
     by_reason.iter().map(|(why, names)| format!("{subject}: {} {UNKNOWN}: {why}", names.join(", "))).collect()
 }
 
-fn segments(segments: &[QualityGroup], shown: &[&str], is_wide: bool) -> Vec<String> {
+fn segments(response: &QualityResponse, shown: &[&str], is_wide: bool) -> Vec<String> {
+    let segments = &response.segments;
     let first = shown.first().copied().unwrap_or_default();
     let badness = |segment: &QualityGroup| {
         let value = find(segment, first).and_then(|metric| metric.value);
         value
-            .zip(Metric::named(first))
+            .zip(find_metric(response, first))
             .map_or(f64::NEG_INFINITY, |(value, metric)| metric.ideal().loss(value))
     };
     let mut worst_first = Vec::from_iter(segments);

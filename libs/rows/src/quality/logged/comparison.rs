@@ -5,11 +5,12 @@ use std::cmp::Reverse;
 
 use parking_lot::Mutex;
 use starling_statistics::quality::{
-    ComparedVersion, DrawnRequests, MetricsWithFailures, PairedComparison, QualityReport, Units,
-    UnusableCause, add_failures,
+    ComparedVersion, DrawnRequests, LabelledSample, MetricsWithFailures, PairedComparison, QualityReport,
+    Units, UnusableCause, add_failures,
 };
 
 use super::codes::{Codes, NONE};
+use super::custom::{Cell, CustomMetrics};
 use super::join::{JoinedRows, LabelledRow, LogPosition, prediction_ids};
 use super::keys::FastMap;
 use super::labels::LabelIndex;
@@ -50,6 +51,7 @@ enum Source {
 
 /// A labelled row, with the source and the index of each version's prediction.
 struct Case {
+    /// Its index counts the rows of all versions together.
     row: LabelledRow,
     origin: LogPosition,
     predictions: [Option<(Source, u32)>; 2],
@@ -67,10 +69,11 @@ pub(super) async fn add_to(
     report: &mut QualityReport,
     measurement: &QualityMeasurement<'_>,
     pair: &Pair<impl ModelLoader>,
-    (labels, outputs, groups): (&LabelIndex, &ChosenOutputs, &[RowGroup]),
+    (labels, outputs, groups, custom): (&LabelIndex, &ChosenOutputs, &[RowGroup], &CustomMetrics),
     mut joined: JoinedRows,
     unusable: &[(UnusableCause, u64)],
 ) -> Result<(), RowsError> {
+    let cells = Vec::from_iter(joined.labelled.iter_mut().flat_map(|rows| std::mem::take(&mut rows.cells)));
     let (mut cases, mut found) = served(&mut joined, &pair.versions);
     add_shadows(measurement, pair, &mut cases, &mut found, &mut joined).await?;
     for side in (0..2).filter(|side| pair.has_side_effects[*side]) {
@@ -155,8 +158,8 @@ pub(super) async fn add_to(
     };
     let mut wrong_type = 0;
     if cases.is_empty() {
-        let metrics = report.task.iter().flat_map(|task| task.metrics());
-        comparison.differences = metrics.map(|metric| (*metric, Err(NO_LABELS.to_owned()))).collect();
+        comparison.differences =
+            report.metrics().into_iter().map(|metric| (metric, Err(NO_LABELS.to_owned()))).collect();
         comparison.baseline.metrics.clone_from(&comparison.differences);
         comparison.candidate.metrics.clone_from(&comparison.differences);
     } else {
@@ -164,8 +167,8 @@ pub(super) async fn add_to(
             ((outputs.column, measurement.names), cases.iter().map(|case| case.row.label));
         let reader = QueryReader::new(measurement.query, setting, &labels.values, &joined.classes, values);
         let drawn = failures::count(measurement, pair, groups)?;
-        wrong_type =
-            measure(report, &mut comparison, &reader, cases, &found, drawn).map_err(RowsError::Refused)?;
+        wrong_type = measure(report, &mut comparison, &reader, cases, &found, drawn, (custom, &cells))
+            .map_err(RowsError::Refused)?;
     }
     let causes = [unusable, &[(UnusableCause::WrongType, wrong_type)]].concat();
     comparison.unusable = labels.unusable(total.labelled.saturating_sub(wrong_type), &causes);
@@ -184,7 +187,7 @@ fn served(joined: &mut JoinedRows, versions: &[String; 2]) -> (Vec<Case>, [Predi
                     .then(|| (Source::Served, found[side].copy(&rows.predictions, row.index)))
             });
             cases.push(Case {
-                row: *row,
+                row: LabelledRow { index: cases.len() as u32, ..*row },
                 origin: rows.origins[row.index as usize],
                 predictions,
                 is_refused: false,
@@ -250,6 +253,7 @@ fn measure(
     mut cases: Vec<Case>,
     found: &[Predictions; 2],
     drawn: [DrawnRequests; 2],
+    (custom, cells): (&CustomMetrics, &[Cell]),
 ) -> Result<u64, String> {
     let usual = reader.usual_reading(&comparison.baseline.version, &found[0]);
     let readings = [
@@ -286,6 +290,20 @@ fn measure(
         });
         (samples, Units::of(cases.iter().map(|case| case.row.unit)))
     };
+    let compare = |samples: &[LabelledSample; 2], cases: &[Case], units: &Units| {
+        let terms = samples
+            .each_ref()
+            .map(|sample| custom.evaluate(sample, cells, &cases.iter().map(|case| case.row.index)));
+        let [baseline, candidate] = [0, 1].map(|side| {
+            let mut metrics = samples[side].compared_metrics(units);
+            metrics.extend(terms[side].measure(&(0..cases.len()), &samples[side], units));
+            metrics
+        });
+        let [of_baseline, of_candidate] = terms;
+        let mut differences = samples[1].differences(&samples[0], units);
+        differences.extend(of_candidate.differences(of_baseline, &samples[0], units));
+        [baseline, candidate, differences]
+    };
     let mut failed: Vec<bool> = cases.iter().map(|case| !is_scored(case, 1)).collect();
     let excess = drawn[1].excess_over(drawn[0]);
     comparison.live_failures = add_failures(&mut failed, excess, |row| cases[row].origin.id);
@@ -298,11 +316,8 @@ fn measure(
         let ([baseline, candidate], units) = samples_of(&cases);
         comparison.events = baseline.events(&units);
         let candidate = candidate.with_worst(&failed, &baseline);
-        comparison.with_failures = Some(MetricsWithFailures {
-            baseline: baseline.compared_metrics(&units),
-            candidate: candidate.compared_metrics(&units),
-            differences: candidate.differences(&baseline, &units),
-        });
+        let [baseline, candidate, differences] = compare(&[baseline, candidate], &cases, &units);
+        comparison.with_failures = Some(MetricsWithFailures { baseline, candidate, differences });
         let not_finite = cases.iter().filter(|case| !is_scored(case, 1) && !case.is_refused).count();
         add_unusable(report, &sides[1].version, not_finite);
         cases.retain(|case| is_scored(case, 1));
@@ -319,11 +334,11 @@ fn measure(
         version.served_rows = count(Source::Served);
         version.shadow_rows = count(Source::Shadow);
         version.replayed_rows = count(Source::Replay);
-        version.metrics = samples[side].compared_metrics(&units);
     }
     comparison.events = comparison.events.or_else(|| samples[0].events(&units));
     comparison.measured_rows = cases.len() as u64;
-    comparison.differences = samples[1].differences(&samples[0], &units);
+    [comparison.baseline.metrics, comparison.candidate.metrics, comparison.differences] =
+        compare(&samples, &cases, &units);
     comparison.lost_classes = samples[1].lost_classes(&samples[0], &units);
     let (lost, candidate) = (&comparison.lost_classes.names, &comparison.candidate.version);
     report.notes.extend((!lost.is_empty()).then(|| {

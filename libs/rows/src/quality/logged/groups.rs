@@ -9,6 +9,7 @@ use starling_statistics::quality::{
 };
 
 use super::codes::{NONE, VALUES_MAX};
+use super::custom::{CustomMetrics, CustomTerms};
 use super::join::{BY_CLASS, GroupKey, JoinCounts, JoinedRows, LabelledRow, VersionRows};
 use super::keys::FastMap;
 use super::reading::{QueryReader, UsualReading, VersionReader};
@@ -26,6 +27,7 @@ pub(super) fn add_to(
     query: &QualityQuery,
     periods: Periods<'_>,
     reader: &QueryReader<'_>,
+    custom: &CustomMetrics,
     mut joined: JoinedRows,
 ) -> Result<(), RowsError> {
     let segments = joined.segments.len();
@@ -42,6 +44,7 @@ pub(super) fn add_to(
             segments,
             query.has_segments_by_period,
         )
+        .with_custom_terms(custom, reader)
     });
     let name = |version: &Version| joined.versions.text(version.number).unwrap_or_default();
     let mut by_name: Vec<&Version> = versions.iter().collect();
@@ -76,7 +79,7 @@ pub(super) fn add_to(
         ));
     }
 
-    let task = report.task;
+    let metrics = report.metrics();
     let measure = |(key, count): (GroupKey, JoinCounts)| {
         let [version, period, field, value] = key.parts();
         let version = &versions[usize::from(version)];
@@ -92,7 +95,7 @@ pub(super) fn add_to(
             labelled_rows: count.labelled,
             ..Group::default()
         };
-        version.measure(key, reader, task, &mut group);
+        version.measure(key, reader, &metrics, &mut group);
         // With `missing`, one class is meant to have no labels.
         if let (NONE, NONE, Some(Ok(reading)), None) = (period, field, &version.reading, &query.missing) {
             group.coverage_by_class = coverage_by_class(&joined, version.number, reading);
@@ -167,6 +170,7 @@ struct Version {
     unusable: usize,
     /// The indexes of each group's rows, except for the group of all rows.
     members: FastMap<GroupKey, Vec<u32>>,
+    custom: CustomTerms,
 }
 
 impl Version {
@@ -179,7 +183,9 @@ impl Version {
     ) -> Self {
         let reading = (!rows.rows.is_empty()).then(|| reader.reading(name, &rows.predictions, usual));
         let (before, mut members) = (rows.rows.len(), FastMap::<GroupKey, Vec<u32>>::default());
-        let Some(Ok(read)) = &reading else { return Self { number, rows, reading, unusable: 0, members } };
+        let Some(Ok(read)) = &reading else {
+            return Self { number, rows, reading, unusable: 0, members, custom: CustomTerms::default() };
+        };
         rows.rows.retain(|row| reader.is_usable(read, &rows.predictions, row));
         // The rows of a unit must be adjacent. The order in which they were read must not change how sums are rounded.
         rows.rows.sort_unstable_by(|one, other| {
@@ -206,7 +212,25 @@ impl Version {
                 add(period, if has_segments_by_period { values } else { &[] });
             }
         }
-        Self { number, unusable: before - rows.rows.len(), rows, reading, members }
+        Self {
+            number,
+            unusable: before - rows.rows.len(),
+            rows,
+            reading,
+            members,
+            custom: CustomTerms::default(),
+        }
+    }
+
+    fn with_custom_terms(mut self, custom: &CustomMetrics, reader: &QueryReader<'_>) -> Self {
+        if !custom.names.is_empty()
+            && let Some(Ok(reading)) = &self.reading
+        {
+            let VersionRows { rows, predictions, cells, .. } = &self.rows;
+            let sample = reader.sample(reading, predictions, rows.iter());
+            self.custom = custom.evaluate(&sample, cells, &rows.iter().map(|row| row.index));
+        }
+        self
     }
 
     fn rows_of(&self, key: GroupKey) -> usize {
@@ -216,12 +240,13 @@ impl Version {
         }
     }
 
-    fn measure(&self, key: GroupKey, reader: &QueryReader<'_>, task: Option<Task>, group: &mut Group) {
+    fn measure(&self, key: GroupKey, reader: &QueryReader<'_>, metrics: &[Metric], group: &mut Group) {
         if let Some(Ok(reading)) = &self.reading {
             let members = self.members.get(&key).map_or(&[][..], Vec::as_slice);
             let is_whole = group.period.is_none() && group.segment.is_none();
             let count = self.rows_of(key);
-            let rows = (0..count).map(|at| &self.rows.rows[if is_whole { at } else { members[at] as usize }]);
+            let indexes = (0..count).map(|at| if is_whole { at } else { members[at] as usize });
+            let rows = indexes.clone().map(|index| &self.rows.rows[index]);
             let units = Units::of(rows.clone().map(|row| row.unit));
             let sample = reader.sample(reading, &self.rows.predictions, rows);
             group.measured_rows = count as u64;
@@ -229,11 +254,12 @@ impl Version {
                 true => (group.metrics, group.classes) = sample.metrics_with_classes(&units),
                 false => group.metrics = sample.metrics(&units),
             }
+            group.metrics.extend(self.custom.measure(&indexes, &sample, &units));
             if let (LabelledSample::Classes(sample), true) = (&sample, is_whole) {
                 (group.confusion, group.calibration) = (sample.confusion(), sample.calibration_bins());
             }
         }
-        for metric in task.iter().flat_map(|task| task.metrics()) {
+        for metric in metrics {
             group.metrics.entry(*metric).or_insert_with(|| match &self.reading {
                 None => Err(NO_LABELS.to_owned()),
                 Some(Err(reason)) => Err(reason.clone()),

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use datafusion::arrow::array::{Array, ArrayRef, Int64Array};
 use parking_lot::Mutex;
-use starling_statistics::quality::{Coverage, QualityQuery, RecentRows};
+use starling_statistics::quality::{Coverage, QualityQuery, RatioTerm, RecentRows};
 
 use super::bins::Bins;
 use super::codes::{Codes, Dictionary, NONE, VALUES_MAX};
+use super::custom::{Cell, CustomMetrics, FieldValues};
 use super::keys::{FastMap, combined, for_each_key, with_row};
 use super::label_entries::LabelMatch;
 use super::labels::LabelIndex;
@@ -88,6 +89,8 @@ pub(super) struct VersionRows {
     pub periods: Vec<u16>,
     /// For each row, the number of its value in each segment field.
     pub segments: Vec<u16>,
+    /// For each row, the fields that custom metrics read.
+    pub cells: Vec<Cell>,
     /// Kept only for a comparison.
     pub origins: Vec<LogPosition>,
 }
@@ -154,6 +157,7 @@ pub(super) struct Join<'a> {
     /// For each segment field; `None` if each of its values is a segment.
     pub bins: Vec<Option<Bins>>,
     pub outputs: &'a ChosenOutputs,
+    pub custom: &'a CustomMetrics,
     pub labels: &'a LabelIndex,
     /// The value of predictions without a label.
     pub missing: Option<u32>,
@@ -189,6 +193,7 @@ impl Join<'_> {
             .into_iter()
             .chain(self.key.iter().cloned())
             .chain(segments)
+            .chain(self.custom.fields.iter().cloned())
             .chain(self.outputs.fields())
             .collect();
         let segments = self.segments.iter().map(|_| Dictionary::default()).collect();
@@ -210,7 +215,8 @@ impl Join<'_> {
         let (times, versions) = (integers(time)?, Codes::of(version)?);
         let times: &[i64] = times.values();
         let (key, others) = others.split_at(self.key.len());
-        let (segments, outputs) = others.split_at(self.segments.len());
+        let (segments, others) = others.split_at(self.segments.len());
+        let (custom, outputs) = others.split_at(self.custom.fields.len());
         let (mut is_wanted, outputs) =
             (self.wanted_rows(&Codes::of(outcome)?, &versions), self.outputs.batch(outputs)?);
         // An item that a ranking has not returned has no label, not even the `missing` one.
@@ -235,6 +241,7 @@ impl Join<'_> {
             segments.iter().zip(&self.bins).map(codes).collect::<Result<_, _>>()?;
         let in_request = row.first().map(integers).transpose()?;
         let (keys, found) = self.look_up(key, in_request.as_ref(), times, &rows)?;
+        let custom = custom.iter().map(|types| FieldValues::new(types)).collect::<Result<Vec<_>, _>>()?;
         let units = self.unit.of_rows(unit, times.len())?;
 
         let mut shared = joined.lock();
@@ -310,6 +317,8 @@ impl Join<'_> {
         shared.labelled.resize_with(known, VersionRows::default);
         let bytes = |shared: &JoinedRows| shared.labelled.iter().map(VersionRows::bytes).sum::<usize>();
         let before = bytes(&shared);
+        // A version keeps the terms of each custom metric, and a group copies them.
+        let mut custom_bytes = kept.len() * self.custom.names.len() * 2 * size_of::<RatioTerm>();
         for (at, row, label) in kept {
             let Some(version) = shared.labelled.get_mut(usize::from(versions[at])) else { continue };
             let index = version.predictions.push(outputs.score(row), classes[at]);
@@ -320,6 +329,11 @@ impl Join<'_> {
             });
             version.periods.extend(Some(self.periods.number(times[row])).filter(|period| *period != NONE));
             version.segments.extend(segments.iter().map(|values| values[at]));
+            for cell in custom.iter().map(|values| values.cell(row)) {
+                custom_bytes += size_of::<Cell>()
+                    + if let Cell::Text(text) = &cell { size_of::<Cell>() + text.len() } else { 0 };
+                version.cells.push(cell);
+            }
             let (group, position) = (group as u32, (batch.position + row) as u32);
             version.origins.extend(ids.as_ref().map(|ids| LogPosition {
                 id: ids[row],
@@ -328,7 +342,7 @@ impl Join<'_> {
                 position,
             }));
         }
-        self.budget.take(bytes(&shared) - before)
+        self.budget.take(bytes(&shared) - before + custom_bytes)
     }
 
     /// For each row, whether it is a successful prediction of a version that is measured.

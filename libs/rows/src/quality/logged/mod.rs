@@ -12,6 +12,7 @@ mod bins;
 mod classes;
 mod codes;
 mod comparison;
+mod custom;
 mod failures;
 mod groups;
 mod join;
@@ -43,6 +44,8 @@ use tokio::task::block_in_place;
 use self::bins::Bins;
 use self::codes::NONE;
 pub use self::comparison::{ModelLoader, Pair};
+use self::custom::CustomMetrics;
+pub use self::custom::{Formula, FormulaError};
 use self::join::{Join, JoinedRows};
 use self::labels::{JoinRules, LabelIndex};
 use self::outputs::ChosenOutputs;
@@ -74,6 +77,8 @@ pub struct QualityMeasurement<'a> {
     /// The files of the recording.
     pub log: LogFiles,
     pub hash: HashFunction,
+    /// Whether `capture` drops or hashes the field with this name.
+    pub is_redacted: &'a (dyn Fn(&str) -> bool + Sync),
     pub names: OutputNames,
     /// Reads a prediction id; `None` if no traffic split has chosen its version.
     pub draw_of: fn(&str) -> Option<Draw>,
@@ -138,7 +143,9 @@ impl QualityMeasurement<'_> {
         let bins = segments.iter().zip(&query.segments).map(bins).collect::<Result<_, _>>()?;
         let superseded = Box::pin(Superseded::in_log(log, query.from_us)).await?;
         let unit = unit::choose(self, &key, &groups, pair.is_some())?;
+        let custom = CustomMetrics::new(self);
         let join = Join {
+            custom: &custom,
             superseded: &superseded,
             bins,
             query,
@@ -165,6 +172,7 @@ impl QualityMeasurement<'_> {
             pending_rows: joined.unlabelled.pending,
             recent: joined.recent.clone(),
             labels: Some(counts),
+            custom_names: custom.names.clone(),
             unusable_rows: joined.unlabelled.without_key + joined.unlabelled.conflict,
             notes: join_notes::of(query, &labels, &counts, &joined),
             ..QualityReport::default()
@@ -181,7 +189,7 @@ impl QualityMeasurement<'_> {
                 (UnusableCause::NearMiss, near_misses),
                 (UnusableCause::Conflict, joined.unlabelled.conflict),
             ];
-            let read = (&labels, &outputs, &groups[..]);
+            let read = (&labels, &outputs, &groups[..], &custom);
             Box::pin(comparison::add_to(&mut report, self, pair, read, joined, &causes)).await?;
         } else {
             // The metrics need the memory.
@@ -194,7 +202,7 @@ impl QualityMeasurement<'_> {
                 &joined.classes,
                 values,
             );
-            block_in_place(|| groups::add_to(&mut report, query, periods, &reader, joined))?;
+            block_in_place(|| groups::add_to(&mut report, query, periods, &reader, &custom, joined))?;
         }
         let mut seen = HashSet::new();
         report.notes.retain(|note| seen.insert(note.clone()));

@@ -1,6 +1,7 @@
 //! Finds the period from which a segment is clearly worse than before.
 
 use starling_proto::admin::{QualityGroup, QualityResponse};
+use starling_statistics::quality::Ideal;
 
 use super::super::report::TimeAxis;
 use super::{Estimate, as_loss, estimate};
@@ -56,10 +57,10 @@ pub(super) fn history(
 }
 
 /// Tries each period as the start of a decline, and returns the one with the most evidence.
-pub(super) fn find(history: &History, metric: &str) -> Option<Decline> {
+pub(super) fn find(history: &History, ideal: Ideal) -> Option<Decline> {
     let at = |since: usize| {
         let (before, after) = (pooled(&history[..since])?, pooled(&history[since..])?);
-        let (earlier, later) = (as_loss(metric, before), as_loss(metric, after));
+        let (earlier, later) = (as_loss(ideal, before), as_loss(ideal, after));
         let (loss, error) =
             (later.value - earlier.value, standard_error(before).hypot(standard_error(after)));
         (loss > ERRORS_MIN * error)
@@ -94,9 +95,9 @@ mod tests {
             values.iter().map(|value| value.is_finite().then(|| (estimate(value), 100.0))).collect()
         };
         let falling = of(&[0.9, 0.88, 0.92, f64::NAN, 0.6, 0.62]);
-        let Decline { since, before, after, .. } = find(&falling, "auc").unwrap();
+        let Decline { since, before, after, .. } = find(&falling, Ideal::Larger).unwrap();
         assert_eq!(format!("{since} {before:.2} {after:.2}"), "4 0.90 0.61");
-        assert_eq!(find(&falling, "logLoss"), None);
-        assert_eq!(find(&of(&[0.9, 0.93, 0.88, 0.91, 0.85]), "auc"), None);
+        assert_eq!(find(&falling, Ideal::Smaller), None);
+        assert_eq!(find(&of(&[0.9, 0.93, 0.88, 0.91, 0.85]), Ideal::Larger), None);
     }
 }

@@ -15,7 +15,7 @@ use jiff::Timestamp;
 use maud::{Markup, html};
 use starling_control::periods::{Every, Period};
 use starling_control::quality::Quality;
-use starling_control::quality::response::label_account;
+use starling_control::quality::response::{label_account, named_metrics};
 use starling_control::resources::Kind;
 use starling_proto::admin::{
     GetResourceRequest, Model, QualityGroup, QualityMetric, QualityRequest, QualityResponse,
@@ -132,8 +132,8 @@ fn estimate(group: &QualityGroup, metric: &str) -> Option<Estimate> {
 }
 
 /// Turns an estimate of a metric into one of which a larger value is worse.
-fn as_loss(metric: &str, Estimate { value, low, high }: Estimate) -> Estimate {
-    match Metric::named(metric).map_or(Ideal::Larger, Metric::ideal) {
+fn as_loss(ideal: Ideal, Estimate { value, low, high }: Estimate) -> Estimate {
+    match ideal {
         Ideal::Smaller => Estimate { value, low, high },
         Ideal::Larger => Estimate { value: -value, low: -high, high: -low },
         Ideal::At(ideal) => Estimate {
@@ -153,6 +153,7 @@ pub(super) fn number(metric: &str, value: f64) -> String {
     match metric {
         COVERAGE | "mape" => format!("{:.1}%", value * 100.0),
         "mae" | "rmse" | "bias" => short(value, 4),
+        _ if Metric::named(metric).is_none() => short(value, 4),
         _ => format!("{value:.3}"),
     }
 }
@@ -223,11 +224,8 @@ fn results(found: &QualityPanel, every: Every, view: &PageContext) -> Markup {
     let versions = &measured.versions;
     let has =
         |name: &str| versions.iter().any(|group| group.metrics.iter().any(|metric| metric.name == name));
-    let metrics: Vec<(&str, &str)> = Metric::ALL
-        .into_iter()
-        .map(|metric| (metric.name(), metric.title()))
-        .filter(|(name, _)| has(name))
-        .collect();
+    let metrics: Vec<(&str, &str)> =
+        named_metrics(measured).map(|(name, _)| (name, title(name))).filter(|(name, _)| has(name)).collect();
     let names = || metrics.iter().map(|(name, _)| *name);
     let is_known = |name: &&str| versions.iter().any(|group| estimate(group, name).is_some());
     let chosen = names().find(|name| *name == view.parameter("metric"));

@@ -1,7 +1,9 @@
 //! Lists the segments that have got worse, and then those that are worst compared with all rows of their version.
 
 use maud::{Markup, html};
+use starling_control::quality::response::find_metric;
 use starling_proto::admin::{QualityGroup, QualityResponse};
+use starling_statistics::quality::{Ideal, Metric};
 
 use super::super::super::formatting::{count, several};
 use super::super::super::parts::{Tone, state};
@@ -26,13 +28,14 @@ struct Ranked<'a> {
 
 /// The largest decline comes first. Segments that are clearly worse follow, so that small noisy ones do not push them out of the list.
 fn rank<'a>(measured: &'a QualityResponse, metric: &str, axis: &TimeAxis) -> Vec<Ranked<'a>> {
+    let ideal = find_metric(measured, metric).map_or(Ideal::Larger, Metric::ideal);
     let ranked = |segment: &'a QualityGroup| {
         let overall =
             estimate(measured.versions.iter().find(|group| group.version == segment.version)?, metric)?;
-        let (own, all) = (as_loss(metric, estimate(segment, metric)?), as_loss(metric, overall));
+        let (own, all) = (as_loss(ideal, estimate(segment, metric)?), as_loss(ideal, overall));
         let history = decline::history(measured, segment, metric, axis);
         Some(Ranked {
-            decline: decline::find(&history, metric),
+            decline: decline::find(&history, ideal),
             history,
             segment,
             overall: overall.value,

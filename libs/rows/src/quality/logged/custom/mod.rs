@@ -1,0 +1,210 @@
+//! Evaluates a model's custom metrics on its labelled rows.
+
+mod expression;
+mod formula;
+
+use std::collections::BTreeMap;
+
+use datafusion::arrow::array::{Array, ArrayRef, AsArray};
+use datafusion::arrow::compute::cast;
+use datafusion::arrow::datatypes::{DataType, Float64Type};
+use starling_statistics::quality::{
+    ClassSample, CustomMetric, LabelledSample, Metric, MetricValues, RatioSample, RatioTerm, Units,
+};
+
+pub(super) use self::expression::Cell;
+use self::expression::{Column, Fault};
+pub use self::formula::{Formula, FormulaError};
+use super::QualityMeasurement;
+use crate::RowsError;
+use crate::inference_log::scan::LogField;
+
+/// The reason why one metric is unknown. It reaches viewers and the Raft log, so it has no logged value.
+#[derive(Debug, Clone, thiserror::Error)]
+enum Unknown {
+    #[error(transparent)]
+    Formula(#[from] FormulaError),
+    #[error("the inference log has no field {0} with one value in each row")]
+    NoField(String),
+    #[error("`capture` drops or hashes {0}")]
+    Redacted(String),
+    #[error("it uses a text as a number, or compares the two; classes are numbers only if all are numeric")]
+    TextAsNumber,
+    #[error("it reads `prediction`, and the predicted class is unknown; set `prediction` or `threshold`")]
+    NoPrediction,
+    #[error("it reads `score`, and the version has no single score; set `score` or `positive`")]
+    NoScore,
+}
+
+pub(super) struct CustomMetrics {
+    /// Each formula has the index of its first field.
+    formulas: BTreeMap<Metric, Result<(Formula, usize), Unknown>>,
+    pub names: BTreeMap<Metric, String>,
+    /// The fields that the join keeps for each labelled row.
+    pub fields: Vec<LogField>,
+}
+
+/// The terms of each metric, for the rows of one sample.
+#[derive(Default)]
+pub(super) struct CustomTerms(BTreeMap<Metric, Result<Vec<RatioTerm>, Unknown>>);
+
+impl CustomMetrics {
+    pub(super) fn new(measurement: &QualityMeasurement<'_>) -> Self {
+        let mut metrics = Self { formulas: BTreeMap::new(), names: BTreeMap::new(), fields: Vec::new() };
+        for (query, index) in measurement.query.custom_metrics.iter().zip(0..=u8::MAX) {
+            let formula = metrics.prepare(&query.sql, measurement);
+            let reads_prediction =
+                formula.as_ref().is_ok_and(|(formula, _)| formula.columns.contains(&Column::Prediction));
+            let metric = Metric::Custom(CustomMetric {
+                index,
+                is_better_if_larger: query.is_better_if_larger,
+                reads_prediction,
+            });
+            metrics.formulas.insert(metric, formula);
+            metrics.names.insert(metric, query.name.clone());
+        }
+        metrics
+    }
+
+    fn prepare(
+        &mut self,
+        sql: &str,
+        measurement: &QualityMeasurement<'_>,
+    ) -> Result<(Formula, usize), Unknown> {
+        let formula = Formula::parse(sql)?;
+        let find = |field: &String| {
+            if field.split_once('.').is_some_and(|(_, name)| (measurement.is_redacted)(name)) {
+                return Err(Unknown::Redacted(field.clone()));
+            }
+            measurement.log.find("customMetrics", field).map_err(|_| Unknown::NoField(field.clone()))
+        };
+        let first = self.fields.len();
+        self.fields.extend(formula.fields.iter().map(find).collect::<Result<Vec<_>, _>>()?);
+        Ok((formula, first))
+    }
+
+    /// `cells` has the fields of joined rows, and `rows` the index there of each row of the sample.
+    pub(super) fn evaluate(
+        &self,
+        sample: &LabelledSample,
+        cells: &[Cell],
+        rows: &(impl Iterator<Item = u32> + Clone),
+    ) -> CustomTerms {
+        let terms = |(formula, first): &(Formula, usize)| {
+            let fields = rows.clone().map(|row| &cells[row as usize * self.fields.len() + first..]);
+            match sample {
+                LabelledSample::Classes(sample) => terms_of_classes(formula, sample, fields),
+                LabelledSample::Numbers(sample) => terms_of(formula, fields, |column, row| {
+                    Cell::Number(
+                        sample.labels[row] + if column == Column::Label { 0.0 } else { sample.errors[row] },
+                    )
+                }),
+            }
+        };
+        let all = self
+            .formulas
+            .iter()
+            .map(|(metric, formula)| (*metric, formula.as_ref().map_err(Unknown::clone).and_then(terms)));
+        CustomTerms(all.collect())
+    }
+}
+
+fn terms_of_classes<'a>(
+    formula: &Formula,
+    sample: &ClassSample,
+    fields: impl Iterator<Item = &'a [Cell]>,
+) -> Result<Vec<RatioTerm>, Unknown> {
+    let predicted = match &sample.predicted {
+        Err(_) if formula.columns.contains(&Column::Prediction) => return Err(Unknown::NoPrediction),
+        predicted => predicted.as_deref().unwrap_or_default(),
+    };
+    let scores = match sample.scores.as_deref().ok().filter(|_| sample.classes.len() == 2) {
+        None if formula.columns.contains(&Column::Score) => return Err(Unknown::NoScore),
+        scores => scores.unwrap_or_default(),
+    };
+    let numbers: Option<Vec<Cell>> =
+        sample.classes.iter().map(|class| class.parse().ok().map(Cell::Number)).collect();
+    let classes = numbers
+        .unwrap_or_else(|| sample.classes.iter().map(|class| Cell::Text(class.as_str().into())).collect());
+    let class = |index: u16| classes.get(usize::from(index)).cloned().unwrap_or(Cell::Null);
+    terms_of(formula, fields, |column, row| match column {
+        Column::Label => class(sample.labels[row]),
+        Column::Prediction => class(predicted[row]),
+        _ => Cell::Number(scores[row]),
+    })
+}
+
+/// `of_sample` gives the columns other than fields.
+fn terms_of<'a>(
+    formula: &Formula,
+    fields: impl Iterator<Item = &'a [Cell]>,
+    of_sample: impl Fn(Column, usize) -> Cell,
+) -> Result<Vec<RatioTerm>, Unknown> {
+    let term = |(row, fields): (usize, &[Cell])| {
+        let cell = |column| {
+            if let Column::Field(index) = column { fields[index].clone() } else { of_sample(column, row) }
+        };
+        match formula.term(&cell) {
+            Ok(term) => Ok(term),
+            Err(Fault::NotFinite) => Ok(RatioTerm { numerator: Some(f64::NAN), denominator: f64::NAN }),
+            Err(Fault::TextAsNumber) => Err(Unknown::TextAsNumber),
+        }
+    };
+    fields.enumerate().map(term).collect()
+}
+
+impl CustomTerms {
+    /// Measures the rows with these indexes, of which `sample` has the labels.
+    pub(super) fn measure(
+        &self,
+        rows: &(impl Iterator<Item = usize> + Clone),
+        sample: &LabelledSample,
+        units: &Units,
+    ) -> MetricValues {
+        let measure = |terms: &Vec<RatioTerm>| {
+            RatioSample::new(rows.clone().map(|row| terms[row]).collect())
+                .measure(units, sample.events(units))
+        };
+        self.0
+            .iter()
+            .map(|(metric, terms)| (*metric, terms.as_ref().map_err(Unknown::to_string).and_then(measure)))
+            .collect()
+    }
+
+    /// `baseline` and `sample` have the same rows.
+    pub(super) fn differences(self, baseline: Self, sample: &LabelledSample, units: &Units) -> MetricValues {
+        let pairs = self.0.into_iter().zip(baseline.0.into_values());
+        pairs
+            .map(|((metric, own), other)| match (own, other) {
+                (Ok(own), Ok(other)) => (
+                    metric,
+                    RatioSample::new(own).difference(&RatioSample::new(other), units, sample.events(units)),
+                ),
+                (Err(reason), _) | (_, Err(reason)) => (metric, Err(reason.to_string())),
+            })
+            .collect()
+    }
+}
+
+/// One field of a batch of the log, with an array for each of its types.
+pub(super) struct FieldValues(Vec<ArrayRef>);
+
+impl FieldValues {
+    pub(super) fn new(types: &[ArrayRef]) -> Result<Self, RowsError> {
+        let convert = |values: &ArrayRef| {
+            let is_number = values.data_type().is_numeric() || *values.data_type() == DataType::Boolean;
+            cast(values, if is_number { &DataType::Float64 } else { &DataType::Utf8 })
+        };
+        Ok(Self(types.iter().map(convert).collect::<Result<_, _>>()?))
+    }
+
+    /// NaN is NULL.
+    pub(super) fn cell(&self, row: usize) -> Cell {
+        let Some(values) = self.0.iter().find(|values| values.is_valid(row)) else { return Cell::Null };
+        match values.as_primitive_opt::<Float64Type>().map(|numbers| numbers.value(row)) {
+            Some(number) if number.is_nan() => Cell::Null,
+            Some(number) => Cell::Number(number),
+            None => Cell::Text(values.as_string::<i32>().value(row).into()),
+        }
+    }
+}
