@@ -90,7 +90,7 @@ pub fn verdict(verdict: RolloutVerdict) -> &'static str {
 pub fn requirement(report: &RolloutGateReport) -> String {
     match &report.guardrail {
         Some(guardrail) => self::guardrail(guardrail),
-        None => gate(&report.gate.unwrap_or_default()),
+        None => gate(&report.gate.clone().unwrap_or_default()),
     }
 }
 
@@ -123,9 +123,13 @@ pub fn candidate_of(spec: &starling_proto::admin::RolloutSpec) -> Option<&str> {
     }
 }
 
-/// `None` for a metric of a later release.
+/// `None` for a metric of a later release, and for a custom one that is not stated in both fields.
 pub fn gate_metric(gate: &starling_proto::admin::QualityGate) -> Option<GateMetric> {
-    GateMetric::ALL.get(usize::try_from(gate.metric).ok()?).map(|(_, metric)| *metric)
+    let number = usize::try_from(gate.metric).ok()?;
+    if gate.custom_metric.is_empty() {
+        return GateMetric::ALL.get(number).map(|(_, metric)| *metric);
+    }
+    gate.custom_metric.parse().ok().map(GateMetric::Custom).filter(|metric| metric.number() == number)
 }
 
 fn demand(gate: &RolloutGate) -> String {
@@ -143,7 +147,8 @@ fn demand(gate: &RolloutGate) -> String {
             format!("rewardDifference >= {}", micro(-test.max_drop_micro))
         }
         Some(Test::Quality(test)) => {
-            let metric = gate_metric(test).map_or("unknown", GateMetric::name);
+            let metric = gate_metric(test);
+            let metric = metric.as_ref().map_or("unknown", GateMetric::name);
             format!("quality {metric} not worse than {}", micro(test.margin_micro))
         }
         None => "unknown".to_owned(),

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
+use starling_domain::rollouts::CustomMetricName;
 use starling_serving::traffic::windows::{LATENCY_WINDOW_MAX, WINDOWS};
 
 use super::readings::window_suffix;
@@ -23,13 +24,16 @@ const HELD_FOR_MAX: Duration = Duration::from_hours(30 * 24);
 const QUALITY_WINDOWS: RangeInclusive<Duration> = Duration::from_mins(1)..=Duration::from_hours(365 * 24);
 const DAYS_30: Duration = Duration::from_hours(30 * 24);
 
-/// When the alert fires: `signal` with a threshold, or `slo`.
+/// When the alert fires: `signal` or `customMetric` with a threshold, or `slo`.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct When {
     /// The metric to watch.
     #[serde(default)]
     signal: Option<Signal>,
+    /// The name of one of the model's `quality.customMetrics` to watch.
+    #[serde(default)]
+    custom_metric: Option<String>,
     /// Fires on the burn rate of an error budget.
     #[serde(default)]
     slo: Option<Slo>,
@@ -142,6 +146,8 @@ pub enum NoData {
 #[derive(Debug, Clone, PartialEq)]
 pub struct AlertCondition {
     pub signal: Signal,
+    /// Set for [`Signal::CustomMetric`].
+    pub custom_metric: Option<CustomMetricName>,
     pub per: Per,
     /// Pattern for the names of the subjects, such as `digits-*`; `None` for all.
     pub only: Option<String>,
@@ -227,7 +233,16 @@ impl When {
         if self.slo.is_some() && (self.over.is_some() || limits.iter().any(|limit| limit.is_some())) {
             return Err(wrong(".slo", "has its own thresholds and windows; remove the others".to_owned()));
         }
-        let (signal, test) = match (self.signal, &self.slo) {
+        let custom_metric = self.custom_metric.as_deref().map(str::parse::<CustomMetricName>).transpose();
+        let custom_metric = custom_metric.map_err(|error| wrong(".customMetric", error.to_string()))?;
+        let signal = self.signal.or_else(|| custom_metric.map(|_| Signal::CustomMetric));
+        if (signal == Some(Signal::CustomMetric)) != custom_metric.is_some() {
+            return Err(wrong(
+                "",
+                "names a custom metric as `customMetric: NAME`, without `signal`".to_owned(),
+            ));
+        }
+        let (signal, test) = match (signal, &self.slo) {
             (Some(signal), None) => (signal, self.bound(signal)?),
             (None, Some(slo)) => (slo.signal, slo.read()?),
             _ => return Err(wrong("", "needs either signal or slo".to_owned())),
@@ -264,6 +279,7 @@ impl When {
         }
         Ok(AlertCondition {
             signal,
+            custom_metric,
             per,
             only: self.only.clone(),
             test,
@@ -334,7 +350,9 @@ fn amount(signal: Signal, name: &str, text: &Amount) -> Result<f64, FieldError> 
     let range = match signal {
         _ if signal.is_fraction() && !(0.0..=1.0).contains(&amount) => "from 0 to 1, which is 100%",
         Signal::R2 if amount > 1.0 => "at most 1",
-        _ if !matches!(signal, Signal::Bias | Signal::R2) && amount < 0.0 => "0 or more",
+        _ if !matches!(signal, Signal::Bias | Signal::R2 | Signal::CustomMetric) && amount < 0.0 => {
+            "0 or more"
+        }
         _ => return Ok(amount),
     };
     Err(wrong(format!("is '{}', but {} is {range}", text.0, signal.name())))
@@ -383,6 +401,11 @@ impl Slo {
 }
 
 impl AlertCondition {
+    /// The name of the signal or of the custom metric.
+    pub fn metric_name(&self) -> &str {
+        self.custom_metric.as_ref().map_or_else(|| self.signal.name(), CustomMetricName::as_str)
+    }
+
     /// The limit as a number, if the signal is one. Of several it is the first.
     pub fn limit(&self) -> Option<f64> {
         match &self.test {
@@ -420,7 +443,7 @@ impl AlertCondition {
 
     /// Describes the condition, such as `errorRatio above 1% over 5m, for 2m`.
     pub fn describe(&self) -> String {
-        let (name, unit) = (self.signal.name(), self.signal.unit());
+        let (name, unit) = (self.metric_name(), self.signal.unit());
         let test = match &self.test {
             ConditionTest::Bound { .. } if unit == Unit::Fact => name.to_owned(),
             ConditionTest::Bound { over, bound } => {

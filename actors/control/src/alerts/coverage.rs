@@ -34,6 +34,16 @@ pub(super) fn gap(condition: &AlertCondition, state: &State) -> Option<CoverageG
             return Some(CoverageGap { state: "noMatch", why });
         }
     }
+    if let Some(name) = condition.custom_metric {
+        let covered = all_named(state, quality::KIND)
+            .filter(|quality| condition.covers_model(quality.key.name.as_str()));
+        let mut documents =
+            covered.filter_map(|quality| serde_json::from_str::<serde_json::Value>(&quality.document).ok());
+        if documents.all(|document| document["spec"]["customMetrics"][name.as_str()].is_null()) {
+            let why = format!("no model that the alert covers has {name} in `quality.customMetrics`");
+            return Some(CoverageGap { state: "noData", why });
+        }
+    }
     if condition.signal.is_of_labels() || condition.signal == Signal::NonFiniteRatio {
         let is_measured =
             |model: Cow<'_, str>| condition.covers_model(&model) && state.models.get(&model).is_some();

@@ -266,7 +266,8 @@ impl AlertCondition {
 
 impl ConditionReadings {
     pub(super) fn through(condition: &AlertCondition, context: &mut EvaluationContext<'_>) -> Self {
-        let mut look = |over| context.readings(condition.signal, condition.per, over);
+        let mut look =
+            |over| context.readings_of(condition.signal, condition.custom_metric, condition.per, over);
         match &condition.test {
             ConditionTest::Bound { over, .. } => Self { first: look(*over), burns: Vec::new() },
             ConditionTest::Burn { rates } => {
@@ -368,7 +369,10 @@ impl ConditionReadings {
                 } else {
                     String::new()
                 };
-                format!("{}{window} (threshold: {limit}{few})", reading.describe(signal))
+                format!(
+                    "{}{window} (threshold: {limit}{few})",
+                    reading.describe_as(signal, condition.metric_name())
+                )
             }
             ConditionTest::Burn { rates } => {
                 let of_rate = rates.iter().zip(&self.burns).map(|(rate, (long, _))| {

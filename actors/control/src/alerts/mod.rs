@@ -145,6 +145,7 @@ impl Kind for Alert {
                 | Signal::R2,
             ) => FeatureLevel::new(16),
             Ok(Signal::Ndcg | Signal::Mrr | Signal::HitRate) => starling_domain::rollouts::CLICKS_SINCE,
+            Ok(Signal::CustomMetric) => starling_domain::rollouts::CUSTOM_METRICS_SINCE,
             Ok(Signal::JobDatesMissing) => FeatureLevel::new(18),
             Ok(Signal::AutomationFailing) => FeatureLevel::new(13),
             Ok(signal) if signal.per() == [Per::Lookup] => FeatureLevel::new(14),

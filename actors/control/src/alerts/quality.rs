@@ -6,6 +6,7 @@ use std::time::Duration;
 use starling_domain::{Model, State};
 use starling_proto::admin::QualityGroup;
 use starling_proto::peer::node_report::MeasuredQuality;
+use starling_statistics::quality::Metric;
 
 use super::Alert;
 use super::readings::Readings;
@@ -19,7 +20,7 @@ const VALUE_CHARACTERS_MAX: usize = 100;
 
 /// Returns a reading for each version that served predictions in the window, and for its segments if `per` asks
 /// for them.
-pub(super) fn readings(cluster: &ClusterView<'_>, signal: Signal, per: Per, over: Duration) -> Readings {
+pub(super) fn readings(cluster: &ClusterView<'_>, metric_name: &str, per: Per, over: Duration) -> Readings {
     let in_window = |measured: &&MeasuredQuality| u128::from(measured.over_ms) == over.as_millis();
     let measured = cluster.live_reports().flat_map(|report| &report.qualities).filter(in_window);
     let measured: BTreeMap<u64, &MeasuredQuality> = measured.map(|one| (one.model_id, one)).collect();
@@ -45,9 +46,9 @@ pub(super) fn readings(cluster: &ClusterView<'_>, signal: Signal, per: Per, over
                         && model.versions.values().any(|version| version.label.as_str() == group.version)
                 };
                 let groups = measured.groups.iter().filter(is_wanted);
-                readings
-                    .all
-                    .extend(groups.map(|group| Reading { is_incomplete, ..reading(model, group, signal) }));
+                readings.all.extend(
+                    groups.map(|group| Reading { is_incomplete, ..reading(model, group, metric_name) }),
+                );
                 if !is_incomplete {
                     continue;
                 }
@@ -83,7 +84,7 @@ fn segments_with_episodes(state: &State) -> Vec<ObjectRef> {
         .collect()
 }
 
-fn reading(model: &Model, group: &QualityGroup, signal: Signal) -> Reading {
+fn reading(model: &Model, group: &QualityGroup, metric_name: &str) -> Reading {
     let about = if group.segment.is_empty() {
         ObjectRef::version(model.name.as_str(), group.version.as_str())
     } else {
@@ -95,19 +96,21 @@ fn reading(model: &Model, group: &QualityGroup, signal: Signal) -> Reading {
             segment: format!("{}={value}", group.segment).into(),
         }
     };
-    let metric = group.metrics.iter().find(|metric| metric.name == signal.name());
+    let metric = group.metrics.iter().find(|metric| metric.name == metric_name);
     let interval = metric.and_then(|metric| metric.low.zip(metric.high));
     let value = metric.and_then(|metric| metric.value).filter(|_| interval.is_some());
     let why = match (metric, value) {
         (_, Some(_)) => "",
-        _ if group.labeled == 0 && group.measured == 0 && signal != Signal::LabelCoverage => {
+        _ if group.labeled == 0 && group.measured == 0 && metric_name != Signal::LabelCoverage.name() => {
             "no prediction has a label"
         }
+        // The reasons of a custom metric quote no data.
+        (Some(metric), None) if Metric::named(metric_name).is_none() => &metric.unknown,
         (Some(_), None) => "there are too few labels, or too few of one class",
         (None, None) => {
             "the model does not have this metric; `starling quality` shows the metrics that it has"
         }
     };
-    let requests = if signal == Signal::LabelCoverage { group.rows } else { group.measured };
+    let requests = if metric_name == Signal::LabelCoverage.name() { group.rows } else { group.measured };
     Reading { interval, requests, why: why.to_owned(), ..Reading::amount(about, value) }
 }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use starling_domain::rollouts::RolloutPhase;
+use starling_domain::rollouts::{CustomMetricName, RolloutPhase};
 use starling_domain::{Model, NodeId, Ordinal, State};
 use starling_proto::peer::NodeReport;
 use starling_proto::peer::node_report::Machine;
@@ -37,7 +37,7 @@ pub struct EvaluationContext<'a> {
     /// Chooses the subjects, such as `model digits`, that there are readings of.
     pub(super) is_wanted: &'a dyn Fn(&ObjectRef) -> bool,
     only_model: Option<&'a Model>,
-    seen: HashMap<(Signal, Per, Duration), Rc<Readings>>,
+    seen: HashMap<(Signal, Option<CustomMetricName>, Per, Duration), Rc<Readings>>,
     counted: HashMap<(Per, Duration), Rc<Counted>>,
 }
 
@@ -100,20 +100,35 @@ impl<'a> EvaluationContext<'a> {
 
     /// `over` is the window for signals that are counted from requests or labels.
     pub fn readings(&mut self, signal: Signal, per: Per, over: Duration) -> Rc<Readings> {
-        if let Some(seen) = self.seen.get(&(signal, per, over)) {
+        self.readings_of(signal, None, per, over)
+    }
+
+    /// Without its name, a custom metric has no readings. So it never reaches `/metrics`, which every token may read.
+    pub(super) fn readings_of(
+        &mut self,
+        signal: Signal,
+        custom: Option<CustomMetricName>,
+        per: Per,
+        over: Duration,
+    ) -> Rc<Readings> {
+        if signal == Signal::CustomMetric && custom.is_none() {
+            return Rc::default();
+        }
+        if let Some(seen) = self.seen.get(&(signal, custom, per, over)) {
             return Rc::clone(seen);
         }
         let mut readings = if signal.is_of_requests() {
             self.of_requests(signal, per, over)
         } else if signal.is_of_labels() {
-            quality::readings(&self.cluster(), signal, per, over)
+            let name = custom.as_ref().map_or_else(|| signal.name(), CustomMetricName::as_str);
+            quality::readings(&self.cluster(), name, per, over)
         } else {
             Readings { all: self.measure(signal), is_complete: true }
         };
         readings.all.retain(|reading| (self.is_wanted)(&reading.subject));
         readings.all.sort_by(|one, other| one.about.cmp(&other.about));
         let readings = Rc::new(readings);
-        self.seen.insert((signal, per, over), Rc::clone(&readings));
+        self.seen.insert((signal, custom, per, over), Rc::clone(&readings));
         readings
     }
 

@@ -102,7 +102,7 @@ fn missing_data(watched: &ParsedAlert, context: &mut EvaluationContext<'_>) -> O
     if places.iter().any(|place| seen.verdict(condition, *place).0.is_some()) {
         return None;
     }
-    let signal = condition.signal.name();
+    let signal = condition.metric_name();
     let mut unknown = places.iter().map(|place| &seen.first.all[*place]).filter(|one| one.value.is_none());
     if let Some(reading) = unknown.next().filter(|_| condition.signal.is_of_labels()) {
         return Some(format!("{signal} has no data, so the alert is not evaluated: {}", reading.why));

@@ -20,6 +20,12 @@ impl Quality {
         let (capture, stages) = (document_of::<Capture>(state, model.name.as_str()), spec.stages());
         for gate in spec.gates() {
             let GateTest::Quality { metric, .. } = gate.test else { continue };
+            if metric.is_custom() && !self.custom_metrics.contains_key(metric.name()) {
+                return Err(format!(
+                    "the model's `quality.customMetrics` has no {}; declare it first",
+                    metric.name()
+                ));
+            }
             let is_ranker = self.ranking(state, model.name.as_str()).is_some();
             if is_ranker != metric.is_of_rankings() {
                 return Err(match is_ranker {

@@ -168,11 +168,15 @@ pub fn for_alerts(
         classes: Vec::new(),
         ..version
     });
+    let is_watched = |name: &str| {
+        let is_custom = response.custom_metrics.iter().any(|custom| custom.name == name);
+        segment_signals
+            .iter()
+            .any(|signal| if is_custom { *signal == Signal::CustomMetric } else { signal.name() == name })
+    };
     let segments =
         response.segments.into_iter().filter(|_| !segment_signals.is_empty()).map(|mut segment| {
-            segment
-                .metrics
-                .retain(|metric| segment_signals.iter().any(|signal| signal.name() == metric.name));
+            segment.metrics.retain(|metric| is_watched(&metric.name));
             segment
         });
     MeasuredQuality {

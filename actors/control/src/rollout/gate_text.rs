@@ -63,8 +63,11 @@ impl GateResult {
             return format!("{name}: {}: not decided, because {obstacle}", finding.numbers());
         }
         if let Some(events) = self.quality.as_ref().and_then(|progress| progress.too_few_events) {
+            let unknown = self.quality.as_ref().and_then(|progress| progress.unknown.as_ref());
+            let unknown =
+                unknown.map(|reason| format!("; it is unknown for {stable}: {reason}")).unwrap_or_default();
             return format!(
-                "{name}: {}: inconclusive, needs more labels of the rarer class than these {events}",
+                "{name}: {}: inconclusive, needs more labels of the rarer class than these {events}{unknown}",
                 finding.numbers()
             );
         }
@@ -105,7 +108,7 @@ impl GateResult {
                 return (format!("p{} latency", number(f64::from(quantile.get()) / 1e4)), Quantity::Ratio);
             }
             GateTest::Agreement { .. } => ("agreement", Quantity::Agreement),
-            GateTest::Quality { metric, .. } => (metric.name(), Quantity::Quality),
+            GateTest::Quality { ref metric, .. } => (metric.name(), Quantity::Quality),
             GateTest::RewardDifference { .. } => {
                 ("reward", Quantity::Advantage { is_rate: self.rewards_are_rates })
             }

@@ -13,6 +13,7 @@ use starling_statistics::{Interval, UNITS_MIN};
 
 use super::gates::{bar_of, gates_of, micro, number};
 use crate::contacts::message::shortened;
+use crate::quality::response::find_metric;
 
 const OBSTACLE_CHARACTERS_MAX: usize = 300;
 
@@ -28,6 +29,8 @@ pub struct QualityProgress {
     pub unmatched: u64,
     /// The units with the rarer label, if the gate has its labels and waits for more of these.
     pub too_few_events: Option<u64>,
+    /// The reason why the stable version's metric is unknown meanwhile. More events may not remove it.
+    pub unknown: Option<String>,
 }
 
 impl QualityProgress {
@@ -63,8 +66,14 @@ pub(super) fn conclude(
     let (GateTest::Quality { metric, margin }, Some(compared)) = (gate.test, &response.comparison) else {
         return Err(QualityProgress::default());
     };
+    let Some(measured) = find_metric(response, metric.name()) else {
+        return Err(QualityProgress::blocked(
+            compared.rows,
+            "the model's `quality.customMetrics` no longer has this metric",
+        ));
+    };
     let counts = compared.counts.filter(|counts| counts.units.is_some() || !metric.is_of_rankings());
-    let Some((counts, measured)) = counts.zip(Metric::named(metric.name())) else {
+    let Some(counts) = counts else {
         return Err(QualityProgress::blocked(
             compared.rows,
             "the node that measures runs an older release; upgrade it",
@@ -84,7 +93,7 @@ pub(super) fn conclude(
         events: counts.events,
         has_one_class_left: counts.one_class_left,
     };
-    let (difference, unknown) = difference(compared, measured, labels);
+    let (difference, unknown) = difference(compared, metric.name(), measured, labels);
     let unscored = (failures > 0).then_some(VerdictReason::UnscoredRows(failures));
     let (outcome, judgement, reason) = match evidence(
         measured,
@@ -103,6 +112,7 @@ pub(super) fn conclude(
             return Err(QualityProgress {
                 labels,
                 too_few_events: counts.events,
+                unknown: unknown.map(|reason| shortened(reason, OBSTACLE_CHARACTERS_MAX)),
                 ..QualityProgress::default()
             });
         }
@@ -157,9 +167,14 @@ pub(super) fn conclude(
 }
 
 /// The difference with the candidate's failures, and the reason if it or the stable version's metric is unknown.
-fn difference(compared: &QualityComparison, metric: Metric, labels: u64) -> (Difference, Option<&str>) {
+fn difference<'a>(
+    compared: &'a QualityComparison,
+    name: &str,
+    metric: Metric,
+    labels: u64,
+) -> (Difference, Option<&'a str>) {
     let mut all = compared.metrics_with_failures.iter().chain(&compared.metrics);
-    let Some(found) = all.find(|known| known.name == metric.name()) else {
+    let Some(found) = all.find(|known| known.name == name) else {
         return (Difference::UndefinedForStable, None);
     };
     let has_candidate = found.candidate.as_ref().is_some_and(|it| it.value.is_some());

@@ -72,6 +72,8 @@ pub enum Signal {
     Mrr,
     /// The share of a ranker's requests whose first items have a gain.
     HitRate,
+    /// One of a model's `quality.customMetrics`, which the alert's field `customMetric` names.
+    CustomMetric,
     /// The share of predictions that have a label, among those that are old enough to have one.
     #[serde(alias = "coverage")]
     LabelCoverage,
@@ -200,7 +202,7 @@ impl Per {
 
 impl Signal {
     /// All signals, in the order in which they are shown.
-    pub const ALL: [Self; 54] = [
+    pub const ALL: [Self; 55] = [
         Self::NodeDown,
         Self::DiskFree,
         Self::Memory,
@@ -228,6 +230,7 @@ impl Signal {
         Self::Ndcg,
         Self::Mrr,
         Self::HitRate,
+        Self::CustomMetric,
         Self::LabelCoverage,
         Self::NonFiniteRatio,
         Self::QualityFailing,
@@ -286,6 +289,7 @@ impl Signal {
             Self::Mrr => "mrr",
             Self::HitRate => "hitRate",
             Self::Bias => "bias",
+            Self::CustomMetric => "customMetric",
             Self::LabelCoverage => "labelCoverage",
             Self::NonFiniteRatio => "nonFiniteRatio",
             Self::QualityFailing => "qualityFailing",
@@ -341,7 +345,7 @@ impl Signal {
             Self::Auc | Self::Accuracy | Self::Precision | Self::Recall | Self::F1 => Unit::Number,
             Self::AveragePrecision | Self::LogLoss | Self::Brier | Self::Calibration => Unit::Number,
             Self::Mae | Self::Rmse | Self::Mape | Self::R2 | Self::Bias => Unit::Number,
-            Self::Ndcg | Self::Mrr | Self::HitRate => Unit::Number,
+            Self::Ndcg | Self::Mrr | Self::HitRate | Self::CustomMetric => Unit::Number,
             Self::LabelCoverage | Self::NonFiniteRatio => Unit::Ratio,
             Self::QualityFailing => Unit::Fact,
             Self::LookupFailing => Unit::Fact,
@@ -411,6 +415,7 @@ impl Signal {
                     | Self::Mape
                     | Self::R2
                     | Self::Bias
+                    | Self::CustomMetric
             )
     }
 

@@ -91,7 +91,11 @@ impl Reading {
 
     /// Describes the value, such as `errorRatio is 2%, of 340 requests`.
     pub fn describe(&self, signal: Signal) -> String {
-        let name = signal.name();
+        self.describe_as(signal, signal.name())
+    }
+
+    /// A custom metric has another name than its signal.
+    pub(crate) fn describe_as(&self, signal: Signal, name: &str) -> String {
         let gap = match (self.is_incomplete, signal.is_of_requests()) {
             (false, _) => String::new(),
             (true, true) => format!(" ({})", self.why),

@@ -4,10 +4,10 @@
 use serde::Serialize;
 
 use super::super::{FeatureLevel, LogIndex, Rejection, RolloutName, State};
-use super::Rollout;
 use super::commands::RolloutEvent;
 use super::deciding::{DecideResult, event, unfinished};
 use super::spec::{Gate, Micro};
+use super::{CustomMetricName, Rollout};
 use crate::codec::{Decode, Encode};
 
 pub const QUALITY_GATES_SINCE: FeatureLevel = FeatureLevel::new(16);
@@ -32,10 +32,12 @@ pub enum GateMetric {
     Ndcg,
     Mrr,
     HitRate,
+    /// The model's `quality` says how it is computed, and whether more is better.
+    Custom(CustomMetricName),
 }
 
 impl GateMetric {
-    /// With their names in manifests and reports, in the order of the admin API's `GateMetric`.
+    /// The built-in ones with their names in manifests and reports, in the order of the admin API's `GateMetric`.
     pub const ALL: &[(&str, Self)] = &[
         ("auc", Self::Auc),
         ("averagePrecision", Self::AveragePrecision),
@@ -54,8 +56,17 @@ impl GateMetric {
         ("hitRate", Self::HitRate),
     ];
 
-    pub fn name(self) -> &'static str {
-        Self::ALL[self as usize].0
+    /// Its number in the admin API. All custom metrics have the one after [`Self::ALL`].
+    pub fn number(self) -> usize {
+        Self::ALL.iter().position(|(_, metric)| *metric == self).unwrap_or(Self::ALL.len())
+    }
+
+    pub fn name(&self) -> &str {
+        if let Self::Custom(name) = self { name.as_str() } else { Self::ALL[self.number()].0 }
+    }
+
+    pub fn is_custom(self) -> bool {
+        matches!(self, Self::Custom(_))
     }
 
     pub fn is_of_rankings(self) -> bool {

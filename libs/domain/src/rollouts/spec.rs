@@ -524,6 +524,12 @@ impl<V> RolloutSpec<V> {
         }
         if self
             .gates()
+            .any(|gate| matches!(gate.test, GateTest::Quality { metric, .. } if metric.is_custom()))
+        {
+            return super::CUSTOM_METRICS_SINCE;
+        }
+        if self
+            .gates()
             .any(|gate| matches!(gate.test, GateTest::Quality { metric, .. } if metric.is_of_rankings()))
         {
             return super::CLICKS_SINCE;

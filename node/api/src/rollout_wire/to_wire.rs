@@ -52,9 +52,11 @@ pub fn gate_to_wire(gate: &Gate) -> wire::RolloutGate {
         GateTest::RewardDifference { max_drop } => {
             Wire::RewardDifference(wire::RewardDifferenceGate { max_drop_micro: max_drop.0 })
         }
-        GateTest::Quality { metric, margin } => {
-            Wire::Quality(wire::QualityGate { metric: metric as i32, margin_micro: margin.0 })
-        }
+        GateTest::Quality { metric, margin } => Wire::Quality(wire::QualityGate {
+            metric: metric.number() as i32,
+            custom_metric: if metric.is_custom() { metric.name().to_owned() } else { String::new() },
+            margin_micro: margin.0,
+        }),
     };
     wire::RolloutGate {
         test: Some(test),

@@ -52,7 +52,9 @@ pub async fn label_advice(server: &str, spec: &RolloutSpec) -> Result<Vec<String
 
 fn line(gate: &RolloutGate, stable: &QualityGroup, label: &str) -> Option<String> {
     let Some(Test::Quality(test)) = &gate.test else { return None };
-    let (name, labels) = (gate_metric(test)?.name(), gate.min_samples);
+    let metric = gate_metric(test)?;
+    let name = metric.name();
+    let labels = gate.min_samples;
     let measured = stable.metrics.iter().find(|metric| metric.name == name);
     let Some((low, high)) = measured.and_then(|metric| metric.low.zip(metric.high)) else {
         return Some(format!(

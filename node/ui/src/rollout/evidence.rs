@@ -66,7 +66,7 @@ fn seen<'a>(reports: &'a [RolloutGateReport], series: &'a [GateSeries]) -> Vec<G
 fn last_seen(series: &GateSeries) -> RolloutGateReport {
     let last = series.points.last().copied().unwrap_or_default();
     RolloutGateReport {
-        gate: series.gate,
+        gate: series.gate.clone(),
         guardrail: series.guardrail.clone(),
         version: series.version.clone(),
         verdict: last.verdict,
@@ -127,7 +127,7 @@ fn title(report: &RolloutGateReport, stable: &str) -> String {
     if let Some(guardrail) = &report.guardrail {
         return format!("{}, {version} minus {stable}", guardrail.metric);
     }
-    match report.gate.and_then(|gate| gate.test) {
+    match report.gate.clone().and_then(|gate| gate.test) {
         Some(Test::ErrorRate(_)) => format!("Error rate of {version}"),
         Some(Test::ErrorRateDifference(_)) => format!("Error rate, {version} minus {stable}"),
         Some(Test::LatencyRatio(test)) => {
@@ -136,8 +136,8 @@ fn title(report: &RolloutGateReport, stable: &str) -> String {
         Some(Test::Agreement(_)) => format!("Agreement of {version} with {stable}"),
         Some(Test::RewardDifference(_)) => format!("Mean reward, {version} minus {stable}"),
         Some(Test::Quality(test)) => {
-            let metric =
-                starling_api::rollout_text::gate_metric(&test).map_or("quality", |metric| metric.name());
+            let metric = starling_api::rollout_text::gate_metric(&test);
+            let metric = metric.as_ref().map_or("quality", |metric| metric.name());
             format!("Advantage of {version} over {stable} in {metric}")
         }
         None => format!("A check of {version}"),
@@ -155,7 +155,7 @@ pub(super) struct GateUnit {
 
 impl GateUnit {
     fn of(report: &RolloutGateReport) -> Self {
-        let test = report.gate.and_then(|gate| gate.test);
+        let test = report.gate.clone().and_then(|gate| gate.test);
         let (factor, sign) = match test {
             Some(Test::LatencyRatio(_)) => (1.0, "×"),
             _ if report.gate.as_ref().is_some_and(is_rate) => (100.0, "%"),

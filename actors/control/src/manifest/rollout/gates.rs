@@ -3,10 +3,11 @@
 use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_domain::PartsPerMillion;
+use starling_domain::rollouts::CustomMetricName;
 use starling_domain::rollouts::quality::GateMetric;
 use starling_domain::rollouts::spec::{GATE_WINDOW, Gate, GateTest};
 
-use super::super::values::{Count, Decimal, Portion, Probability, Window, Word, Words};
+use super::super::values::{Count, Decimal, Portion, Probability, Text, Window, Word, Words};
 
 /// A condition on the candidate.
 #[derive(Debug, Clone, Copy, Deserialize, JsonSchema)]
@@ -25,7 +26,7 @@ pub enum GateForm {
     /// The mean reward, compared with the stable version.
     RewardDifference(Worse),
     /// A metric of model quality, compared with the stable version on the same labeled predictions.
-    Quality(NotWorse),
+    Quality(#[schemars(with = "NotWorse")] QualityGate),
 }
 
 /// Declares the fields of gates that differ in their limit only.
@@ -74,16 +75,45 @@ pub struct Worse {
 }
 
 /// The gate decides once, when it has enough labels of predictions that were made since the rollout began.
-#[derive(Debug, Clone, Copy, Deserialize, JsonSchema)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct NotWorse {
-    metric: Word<GateMetric>,
+    /// A built-in metric.
+    metric: Option<Word<GateMetric>>,
+    /// One of the model's `quality.customMetrics`, instead of `metric`.
+    custom_metric: Option<Text<CustomMetricName>>,
     /// The most by which the candidate may be worse, in the unit of the metric.
     not_worse_than: Decimal,
     /// The number of labels at which the gate decides. Default: 1000.
     min_labels: Option<Count>,
     /// How often the gate may be wrong. Default: 5%.
     alpha: Option<Probability>,
+}
+
+/// A [`NotWorse`] that names exactly one metric.
+#[derive(Debug, Clone, Copy, Deserialize)]
+#[serde(try_from = "NotWorse")]
+pub struct QualityGate {
+    test: GateTest,
+    min_labels: Option<Count>,
+    alpha: Option<Probability>,
+}
+
+impl TryFrom<NotWorse> for QualityGate {
+    type Error = &'static str;
+
+    fn try_from(form: NotWorse) -> Result<Self, Self::Error> {
+        let metric = match (form.metric, form.custom_metric) {
+            (Some(metric), None) => metric.0,
+            (None, Some(name)) => GateMetric::Custom(name.0),
+            _ => return Err("needs either metric or customMetric"),
+        };
+        Ok(Self {
+            test: GateTest::Quality { metric, margin: form.not_worse_than.0 },
+            min_labels: form.min_labels,
+            alpha: form.alpha,
+        })
+    }
 }
 
 impl Words for GateMetric {
@@ -122,10 +152,7 @@ impl From<GateForm> for Gate {
             GateForm::RewardDifference(form) => {
                 gate(GateTest::RewardDifference { max_drop: form.max_drop.0 }, form.min_samples, form.alpha)
             }
-            GateForm::Quality(form) => {
-                let test = GateTest::Quality { metric: form.metric.0, margin: form.not_worse_than.0 };
-                gate(test, form.min_labels.or(Some(Count(1_000))), form.alpha)
-            }
+            GateForm::Quality(form) => gate(form.test, form.min_labels.or(Some(Count(1_000))), form.alpha),
         }
     }
 }
