@@ -2,6 +2,7 @@
 //! table that is scored now, and [`logged`] for the inference log.
 
 pub mod logged;
+mod measuring;
 mod score_range;
 mod scores;
 mod single_score;
@@ -13,10 +14,10 @@ use std::sync::{Arc, OnceLock};
 use datafusion::arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::DataType;
-use starling_statistics::quality::Metric;
+use indexmap::IndexSet;
 
 use self::scores::Scores;
-use self::single_score::{ScoresByClass, contradiction};
+use self::single_score::ScoresByClass;
 use crate::RowsError;
 use crate::compare::numbers;
 use crate::model::{MapOutputs, RowModel, Tensor};
@@ -27,40 +28,6 @@ use crate::typing::is_missing;
 const ROWS_MAX: u64 = 10_000_000;
 /// Most different labels that are told apart.
 const LABELS_MAX: usize = 1_000;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum QualityMetric {
-    /// Area under the ROC curve, for two classes.
-    Auc,
-    /// Share of the rows whose class is right.
-    Accuracy,
-    /// Root of the mean squared error, for numbers.
-    Rmse,
-    /// Mean absolute error, for numbers.
-    Mae,
-}
-
-impl QualityMetric {
-    pub const ALL: [Self; 4] = [Self::Auc, Self::Accuracy, Self::Rmse, Self::Mae];
-
-    pub fn name(self) -> &'static str {
-        self.metric().name()
-    }
-
-    /// Whether a good model has large values.
-    pub fn is_better_if_larger(self) -> bool {
-        self.metric().is_better_if_larger() == Some(true)
-    }
-
-    fn metric(self) -> Metric {
-        match self {
-            Self::Auc => Metric::Auc,
-            Self::Accuracy => Metric::Accuracy,
-            Self::Rmse => Metric::Rmse,
-            Self::Mae => Metric::Mae,
-        }
-    }
-}
 
 /// The value of a measure.
 #[derive(Debug, Clone, PartialEq)]
@@ -113,9 +80,10 @@ pub struct ScoreCollector {
     /// The classes of the score, if they are known beforehand. Those of a picked element end with its own.
     score_classes: Vec<String>,
     /// Different labels, at most [`LABELS_MAX`].
-    labels: Vec<String>,
+    labels: IndexSet<String>,
+    table: Vec<LabelledRow>,
     /// Different predicted classes, at most as many, and the number of rows whose class is right.
-    predicted: BTreeSet<String>,
+    predicted: IndexSet<String>,
     right: u64,
     /// The predicted classes as the model has written them, at most as many.
     written: BTreeSet<String>,
@@ -123,6 +91,15 @@ pub struct ScoreCollector {
     scores: Scores,
     numbers: Scores,
     by_predicted: ScoresByClass<String>,
+}
+
+/// The indexes of a row's label and predicted class; `None` beyond [`LABELS_MAX`].
+#[derive(Debug)]
+struct LabelledRow {
+    label: Option<u16>,
+    class: Option<u16>,
+    /// The label as a number, or NaN.
+    number: f64,
 }
 
 impl RowReceiver for ScoreCollector {
@@ -166,18 +143,13 @@ impl RowReceiver for ScoreCollector {
             {
                 self.by_predicted.add(class, &scores[row..=row]);
             }
-            self.add_label(&label, class)?;
-            let is_first = self.labels.first() == Some(&label);
+            self.add_label(&label, class.as_deref())?;
             for (all, values) in [(&mut self.scores, &scores), (&mut self.numbers, &numbers)] {
                 let of_row = values.as_ref().map_or(&class_number[..], |values| {
                     let width = values.len() / rows.num_rows();
                     &values[row * width..(row + 1) * width]
                 });
                 all.add(&label, of_row);
-            }
-            self.numbers.keep_error(&label);
-            if self.labels.len() <= 2 {
-                self.scores.keep_last(is_first);
             }
         }
         Ok(())
@@ -213,58 +185,24 @@ impl ScoreCollector {
         }
     }
 
-    fn add_label(&mut self, label: &str, class: Option<String>) -> Result<(), RowsError> {
+    fn add_label(&mut self, label: &str, class: Option<&str>) -> Result<(), RowsError> {
         if self.rows == ROWS_MAX {
             return Err(RowsError::Refused(format!("there are more than {ROWS_MAX} rows with labels")));
         }
         self.rows += 1;
-        if self.labels.len() < LABELS_MAX && !self.labels.iter().any(|known| known == label) {
-            self.labels.push(label.to_owned());
-        }
-        self.right += u64::from(class.as_deref() == Some(label));
-        if self.predicted.len() < LABELS_MAX {
-            self.predicted.extend(class);
-        }
+        self.right += u64::from(class == Some(label));
+        let index_in = |names: &mut IndexSet<String>, name: &str| {
+            let is_kept = names.len() < LABELS_MAX || self.scores.scored_class() == Some(name);
+            let index =
+                names.get_index_of(name).or_else(|| is_kept.then(|| names.insert_full(name.to_owned()).0));
+            index.map(|index| index as u16)
+        };
+        self.table.push(LabelledRow {
+            label: index_in(&mut self.labels, label),
+            class: class.and_then(|class| index_in(&mut self.predicted, class)),
+            number: label.parse().unwrap_or(f64::NAN),
+        });
         Ok(())
-    }
-
-    /// Returns the value of a measure, or the reason why there is none.
-    pub fn measure(&self, measure: QualityMetric) -> Result<Measurement, String> {
-        if self.rows == 0 {
-            return Err("no row has a label".to_owned());
-        }
-        self.scores.require_finite()?;
-        self.numbers.require_finite()?;
-        match (measure, self.predicted.first()) {
-            (QualityMetric::Rmse, _) => self.numbers.rmse(),
-            (QualityMetric::Mae, _) => self.numbers.mae(),
-            _ if have_equal_numbers(self.written.iter().map(String::as_str)) => Err(EQUAL_NUMBERS.to_owned()),
-            (QualityMetric::Auc, _)
-                if self.score_classes.is_empty() && self.by_predicted.are_contradictory() =>
-            {
-                let name = self.outputs.score.and_then(|(score, _)| self.output_names.get(score));
-                Err(contradiction(name.map_or("", String::as_str), "--score"))
-            }
-            (QualityMetric::Auc, _) => match &self.labels[..] {
-                [first, second] => self.scores.auc(first, second),
-                labels => {
-                    let many = if labels.len() == LABELS_MAX { "at least " } else { "" };
-                    Err(format!("it takes two different labels, and there are {many}{}", labels.len()))
-                }
-            },
-            (QualityMetric::Accuracy, None) => self.scores.accuracy(&self.labels),
-            (QualityMetric::Accuracy, Some(class))
-                if !self.labels.iter().any(|label| self.predicted.contains(label)) =>
-            {
-                Err(format!(
-                    "no predicted class, such as '{class}', is among the labels, such as '{}'; --score measures a score instead",
-                    self.labels.first().map_or("", String::as_str)
-                ))
-            }
-            (QualityMetric::Accuracy, Some(_)) => {
-                Ok(Measurement { value: self.right as f64 / self.rows as f64, notes: Vec::new() })
-            }
-        }
     }
 }
 

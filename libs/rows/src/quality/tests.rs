@@ -4,6 +4,7 @@ use datafusion::arrow::array::{
     BooleanArray, Float32Array, Float64Array, Int64Array, ListArray, StringArray,
 };
 use datafusion::arrow::datatypes::Float32Type;
+use starling_statistics::quality::Metric;
 
 use super::*;
 
@@ -47,7 +48,7 @@ fn matrix<const N: usize>(rows: [[f32; N]; 4]) -> ArrayRef {
 }
 
 /// The value, and all notes as one text.
-fn result(quality: &ScoreCollector, measure: QualityMetric) -> (f64, String) {
+fn result(quality: &ScoreCollector, measure: Metric) -> (f64, String) {
     let Measurement { value, notes } = quality.measure(measure).unwrap();
     (value, notes.join("; "))
 }
@@ -57,10 +58,10 @@ async fn a_predicted_class_is_never_a_missing_label_and_equal_numbers_are_not_me
     let texts = |all: [&str; 4]| -> ArrayRef { Arc::new(StringArray::from_iter_values(all)) };
     let of = async |truth, predicted| measured(texts(truth), Some(texts(predicted)), None, &[]).await;
     let quality = of(["None", "None", "Mild", "NA"], ["Mild", "None", "Mild", "Mild"]).await;
-    assert_eq!(result(&quality, QualityMetric::Accuracy).0, 2.0 / 3.0);
+    assert_eq!(result(&quality, Metric::Accuracy).0, 2.0 / 3.0);
     assert_eq!(Vec::from_iter(&quality.skipped_words), ["NA"]);
     let quality = of(["1.1", "1.10", "1.1", "1.10"], ["1.10", "1.1", "1.10", "1.1"]).await;
-    assert_eq!(quality.measure(QualityMetric::Accuracy).err().as_deref(), Some(EQUAL_NUMBERS));
+    assert_eq!(quality.measure(Metric::Accuracy).err().as_deref(), Some(EQUAL_NUMBERS));
 }
 
 #[tokio::test]
@@ -69,19 +70,16 @@ async fn a_classifier_is_measured_by_its_labels_and_probabilities() {
     let scores = Some((matrix([[0.9, 0.1], [0.6, 0.4], [0.65, 0.35], [0.2, 0.8]]), None));
     for class in [Some(labels), None] {
         let quality = measured(truth(), class, scores.clone(), &[]).await;
-        assert_eq!(result(&quality, QualityMetric::Accuracy), (0.75, String::new()));
-        assert_eq!(result(&quality, QualityMetric::Auc), (0.75, String::new()));
+        assert_eq!(result(&quality, Metric::Accuracy), (0.75, String::new()));
+        assert_eq!(result(&quality, Metric::Auc), (0.75, String::new()));
     }
     let words: ArrayRef = Arc::new(StringArray::from(vec!["stays", "stays", "leaves", "leaves"]));
     let unnamed = measured(Arc::clone(&words), None, scores.clone(), &[]).await;
-    assert_eq!(result(&unnamed, QualityMetric::Auc), (0.25, "high scores have to mean 'stays'".to_owned()));
-    let refused = unnamed.measure(QualityMetric::Accuracy).unwrap_err();
+    assert_eq!(result(&unnamed, Metric::Auc), (0.25, "high scores have to mean 'stays'".to_owned()));
+    let refused = unnamed.measure(Metric::Accuracy).unwrap_err();
     assert_eq!(refused, "the model gives probabilities, and does not say of which classes");
     let named = measured(words, None, scores, &["stays", "leaves"]).await;
-    assert_eq!(
-        (result(&named, QualityMetric::Auc).0, result(&named, QualityMetric::Accuracy).0),
-        (0.75, 0.75)
-    );
+    assert_eq!((result(&named, Metric::Auc).0, result(&named, Metric::Accuracy).0), (0.75, 0.75));
 }
 
 #[tokio::test]
@@ -89,12 +87,12 @@ async fn a_score_that_is_not_a_probability_is_named_and_read_as_what_it_is() {
     for (scores, measure, words) in [
         (
             matrix([[9.0, 8.0], [5.0, 4.5], [-3.0, -2.0], [0.0, 3.0]]),
-            QualityMetric::Auc,
+            Metric::Auc,
             "the difference of its two columns",
         ),
-        (vector([-2.0, -0.5, 0.25, 3.0]), QualityMetric::Accuracy, "read as a logit and cut at 0"),
-        (vector([10.5, 20.5, 60.5, 90.5]), QualityMetric::Auc, "from 10.500 to 90.500"),
-        (vector([0.0, 0.0, 1.0, 1.0]), QualityMetric::Auc, "'score' is a class"),
+        (vector([-2.0, -0.5, 0.25, 3.0]), Metric::Accuracy, "read as a logit and cut at 0"),
+        (vector([10.5, 20.5, 60.5, 90.5]), Metric::Auc, "from 10.500 to 90.500"),
+        (vector([0.0, 0.0, 1.0, 1.0]), Metric::Auc, "'score' is a class"),
     ] {
         let (value, note) = result(&of_scores(scores).await, measure);
         assert!(
@@ -102,15 +100,14 @@ async fn a_score_that_is_not_a_probability_is_named_and_read_as_what_it_is() {
             "{value}: {note}"
         );
     }
-    let refused =
-        of_scores(vector([10.5, 20.5, 60.5, 90.5])).await.measure(QualityMetric::Accuracy).unwrap_err();
+    let refused = of_scores(vector([10.5, 20.5, 60.5, 90.5])).await.measure(Metric::Accuracy).unwrap_err();
     assert!(refused.contains("no threshold for it is known"), "{refused}");
 }
 
 #[tokio::test]
 async fn no_measure_is_taken_of_scores_that_are_not_finite() {
     let quality = of_scores(vector([f32::NAN, 0.25, 0.75, f32::INFINITY])).await;
-    for measure in QualityMetric::ALL {
+    for measure in Metric::ALL {
         assert_eq!(quality.measure(measure).unwrap_err(), "'score' is NaN or infinite in 2 of 4 rows");
     }
 }
@@ -120,21 +117,18 @@ async fn a_model_of_numbers_is_measured_by_its_errors_and_rows_without_a_label_d
     let truth: ArrayRef = Arc::new(Float64Array::from(vec![Some(1.0), Some(2.0), None, Some(4.0)]));
     let quantiles = matrix([1.0, 5.0, 9.0, 4.0].map(|median| [median - 1.0, median, median + 1.0]));
     let all = measured(Arc::clone(&truth), None, Some((Arc::clone(&quantiles), None)), &[]).await;
-    let refused = all.measure(QualityMetric::Rmse).unwrap_err();
+    let refused = all.measure(Metric::Rmse).unwrap_err();
     assert_eq!(refused, "'score' has 3 columns; name one with --score 'score[N]', counted from 1");
     let median = measured(truth, None, Some((quantiles, Some(1))), &[]).await;
     assert_eq!((median.rows, median.unlabelled), (3, 1));
-    assert_eq!(result(&median, QualityMetric::Mae).0, 1.0);
-    assert_eq!(result(&median, QualityMetric::Rmse).0, 3.0_f64.sqrt());
-    assert_eq!(
-        median.measure(QualityMetric::Auc).unwrap_err(),
-        "it takes two different labels, and there are 3"
-    );
+    assert_eq!(result(&median, Metric::Mae).0, 1.0);
+    assert_eq!(result(&median, Metric::Rmse).0, 3.0_f64.sqrt());
+    assert_eq!(median.measure(Metric::Auc).unwrap_err(), "it takes two different labels, and there are 3");
 }
 
 #[tokio::test]
 async fn the_confidence_in_the_winning_class_has_no_auc() {
     let quality = measured(truth(), Some(truth()), Some((vector([0.9, 0.6, 0.7, 0.8]), None)), &[]).await;
-    assert!(quality.measure(QualityMetric::Auc).unwrap_err().ends_with("in --score"));
-    assert_eq!(quality.measure(QualityMetric::Accuracy).unwrap().value, 1.0);
+    assert!(quality.measure(Metric::Auc).unwrap_err().ends_with("in --score"));
+    assert_eq!(quality.measure(Metric::Accuracy).unwrap().value, 1.0);
 }

@@ -14,7 +14,7 @@ pub mod lists;
 mod metric;
 mod query;
 mod ranking;
-pub mod regression;
+mod regression;
 mod report;
 mod sample;
 mod units;

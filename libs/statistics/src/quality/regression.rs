@@ -3,18 +3,6 @@
 use super::sample::Linearized;
 use super::{Metric, Units};
 
-/// Mean absolute error.
-#[must_use]
-pub fn mae(errors: &[f64]) -> f64 {
-    absolute(errors).value
-}
-
-/// Root of the mean squared error.
-#[must_use]
-pub fn rmse(errors: &[f64]) -> f64 {
-    root_of_squares(errors).value
-}
-
 /// The labelled predictions of a model that predicts numbers.
 #[derive(Debug, Clone)]
 pub struct NumberSample {

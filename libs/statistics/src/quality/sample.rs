@@ -57,6 +57,17 @@ impl LabelledSample {
         self.task().metrics().iter().map(measure).collect()
     }
 
+    /// The value of a metric without an interval, so that any number of rows will do.
+    pub fn value(&self, metric: Metric) -> Result<f64, String> {
+        if let Self::Classes(sample) = self
+            && let Some(share) = sample.share(metric)
+        {
+            return Ok(share?.value);
+        }
+        let value = self.linearized(metric, &SharedRanking::new(), MeanOver::Defined)?.value;
+        if value.is_finite() { Ok(value) } else { Err("it is not defined for these labels".to_owned()) }
+    }
+
     /// For a binary task, the number of units with the rarer label.
     #[must_use]
     pub fn events(&self, units: &Units) -> Option<u64> {

@@ -3,7 +3,8 @@
 use starling_domain::models::{OutputClasses, TensorSpec};
 use starling_engine::output_classes::of_output;
 use starling_engine::score::{Purpose, Score, ScoreError, choose_score, is_label};
-use starling_rows::quality::{MeasuredOutputs, Measurement, QualityMetric, ScoreCollector};
+use starling_rows::quality::{MeasuredOutputs, Measurement, ScoreCollector};
+use starling_statistics::quality::{Metric, Task};
 
 use super::report::Check;
 
@@ -11,7 +12,7 @@ use super::report::Check;
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Limit {
     name: &'static str,
-    measure: QualityMetric,
+    measure: Metric,
     value: f64,
 }
 
@@ -24,18 +25,21 @@ pub(super) fn at_most(text: &str) -> Result<Limit, String> {
 }
 
 fn parse(text: &str, is_better_if_larger: bool) -> Result<Limit, String> {
-    let all = QualityMetric::ALL
-        .into_iter()
+    let all = Task::Binary
+        .metrics()
+        .iter()
+        .chain(Task::Regression.metrics())
+        .copied()
         .map(|one| (one.name(), one))
-        .filter(|(_, one)| one.is_better_if_larger() == is_better_if_larger);
+        .filter(|(_, one)| one.is_better_if_larger() == Some(is_better_if_larger));
     let (name, value) = text.split_once('=').unwrap_or((text, ""));
     let found = all.clone().find(|(known, _)| *known == name.trim());
     let value = value.trim().parse().ok().filter(|value: &f64| value.is_finite());
     match found.zip(value) {
         Some(((name, measure), value)) => Ok(Limit { name, measure, value }),
         None => {
-            let known: Vec<String> = all.map(|(name, _)| format!("{name}=NUMBER")).collect();
-            Err(format!("must be {}", known.join(" or ")))
+            let known = Vec::from_iter(all.map(|(name, _)| name)).join(", ");
+            Err(format!("must be METRIC=NUMBER, with one of {known}"))
         }
     }
 }
@@ -51,7 +55,7 @@ impl Limit {
             Ok(measured) => measured,
             Err(reason) => return Check::failed(self.name, reason),
         };
-        let (passed, word) = match self.measure.is_better_if_larger() {
+        let (passed, word) = match self.measure.is_better_if_larger() == Some(true) {
             true => (found >= self.value, "at least"),
             false => (found <= self.value, "at most"),
         };
@@ -120,17 +124,17 @@ mod tests {
 
     #[test]
     fn a_limit_names_a_measure_that_is_better_on_its_side() {
-        assert_eq!(
-            at_least("auc=0.8").unwrap(),
-            Limit { name: "auc", measure: QualityMetric::Auc, value: 0.8 }
-        );
-        assert_eq!(
-            at_most("rmse = 3").unwrap(),
-            Limit { name: "rmse", measure: QualityMetric::Rmse, value: 3.0 }
-        );
+        assert_eq!(at_least("auc=0.8").unwrap(), Limit { name: "auc", measure: Metric::Auc, value: 0.8 });
+        assert_eq!(at_most("rmse = 3").unwrap(), Limit { name: "rmse", measure: Metric::Rmse, value: 3.0 });
         for text in ["auc", "auc=high", "rmse=3", "f2=1"] {
-            assert_eq!(at_least(text).unwrap_err(), "must be auc=NUMBER or accuracy=NUMBER");
+            assert_eq!(
+                at_least(text).unwrap_err(),
+                "must be METRIC=NUMBER, with one of auc, averagePrecision, accuracy, precision, recall, f1, r2"
+            );
         }
-        assert_eq!(at_most("auc=1").unwrap_err(), "must be rmse=NUMBER or mae=NUMBER");
+        assert_eq!(
+            at_most("auc=1").unwrap_err(),
+            "must be METRIC=NUMBER, with one of logLoss, brier, mae, rmse, mape"
+        );
     }
 }

@@ -108,13 +108,13 @@ pub struct CiArgs {
     #[arg(long, value_name = "COLUMN", default_value = "label")]
     label_column: String,
     /// The output to compare with --labels, or a column of it such as 'quantiles[2]' [default: the probability
-    /// output for auc and accuracy, the first floating-point output for rmse and mae]
+    /// output for a classifier's metrics, the first floating-point output for a regression's]
     #[arg(long, value_name = "OUTPUT", requires = "labels")]
     score: Option<String>,
-    /// Minimum auc or accuracy on --labels, such as auc=0.8. May be repeated
+    /// Minimum auc, averagePrecision, accuracy, precision, recall, f1 or r2 on --labels, such as auc=0.8. May be repeated
     #[arg(long, value_name = "MEASURE=NUMBER", requires = "labels", value_parser = limits::at_least)]
     min: Vec<Limit>,
-    /// Maximum rmse or mae on --labels, such as rmse=3.5. May be repeated
+    /// Maximum logLoss, brier, mae, rmse or mape on --labels, such as rmse=3.5. May be repeated
     #[arg(long, value_name = "MEASURE=NUMBER", requires = "labels", value_parser = limits::at_most)]
     max: Vec<Limit>,
     /// Columns of --requests and --labels that are not model inputs

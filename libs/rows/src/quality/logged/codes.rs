@@ -80,7 +80,7 @@ impl Dictionary {
         numbers
     }
 
-    fn number(&mut self, text: &str) -> u16 {
+    pub(super) fn number(&mut self, text: &str) -> u16 {
         if self.is_full {
             return NONE;
         }

@@ -29,6 +29,7 @@ mod overlap;
 mod own_classes;
 mod reading;
 mod replay;
+pub(super) mod table;
 mod unit;
 
 use std::collections::HashSet;

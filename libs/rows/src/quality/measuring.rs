@@ -1,0 +1,205 @@
+//! Measures a scored table with the reader and the metrics of the quality gates. A table has no settings, so this file chooses
+//! the positive class, and says how the outputs were read.
+
+use starling_statistics::quality::{LabelledSample, Metric, NumberSample, Task};
+
+use super::logged::table::{self, TableRow};
+use super::single_score::contradiction;
+use super::{EQUAL_NUMBERS, LABELS_MAX, Measurement, ScoreCollector, by_value, have_equal_numbers};
+
+/// A value, or the reason why there is none.
+type Measured = Result<Measurement, String>;
+
+impl ScoreCollector {
+    pub fn measure(&self, metric: Metric) -> Measured {
+        if self.rows == 0 {
+            return Err("no row has a label".to_owned());
+        }
+        self.scores.require_finite()?;
+        self.numbers.require_finite()?;
+        if Task::Regression.metrics().contains(&metric) {
+            self.measure_numbers(metric)
+        } else if have_equal_numbers(self.written.iter().map(String::as_str)) {
+            Err(EQUAL_NUMBERS.to_owned())
+        } else if !metric.is_of_classes() {
+            self.measure_scores(metric)
+        } else if self.predicted.is_empty() {
+            self.measure_classes_of_scores(metric)
+        } else {
+            self.measure_class_output(metric)
+        }
+    }
+
+    fn measure_numbers(&self, metric: Metric) -> Measured {
+        let numbers = &self.numbers;
+        numbers.require_numbers()?;
+        let notes = match numbers.width {
+            1 => Vec::new(),
+            2 if numbers.range.are_probabilities() => {
+                vec![format!("the prediction is the second probability of '{}'", numbers.range.name)]
+            }
+            _ => return Err(numbers.choose_a_column()),
+        };
+        let labels = Vec::from_iter(self.table.iter().map(|row| row.number));
+        if !labels.iter().all(|label| label.is_finite()) {
+            return Err("not all labels are numbers".to_owned());
+        }
+        let rows = numbers.rows().ok_or_else(|| numbers.choose_a_column())?;
+        let errors = rows.zip(&labels).map(|(row, label)| row[numbers.width - 1] - label).collect();
+        Ok(Measurement {
+            value: LabelledSample::Numbers(NumberSample { labels, errors }).value(metric)?,
+            notes,
+        })
+    }
+
+    fn measure_scores(&self, metric: Metric) -> Measured {
+        let scores = &self.scores;
+        let range = &scores.range;
+        if self.score_classes.is_empty() && self.by_predicted.are_contradictory() {
+            return Err(contradiction(&range.name, "--score"));
+        }
+        if self.labels.len() < 2 || self.labels.len() > 2 && scores.width <= 2 {
+            let many = if self.labels.len() >= LABELS_MAX { "at least " } else { "" };
+            return Err(format!("it takes two different labels, and there are {many}{}", self.labels.len()));
+        }
+        scores.require_numbers()?;
+        if scores.width > 2 && self.labels.len() == 2 {
+            return Err(scores.choose_a_column());
+        }
+        let note = if scores.are_classes() {
+            Some(format!(
+                "'{}' is a class and not a probability, so the {} is that of a single threshold",
+                range.name,
+                metric.title()
+            ))
+        } else {
+            let by = if scores.width == 2 { "the difference of its two columns" } else { "this score" };
+            (!range.are_probabilities())
+                .then(|| format!("{}, so the rows are ranked by {by}", range.no_probability()))
+        };
+        self.read_and_measure(metric, self.positive(), note)
+    }
+
+    fn measure_class_output(&self, metric: Metric) -> Measured {
+        if self.labels.is_disjoint(&self.predicted) {
+            return Err(format!(
+                "no predicted class, such as '{}', is among the labels, such as '{}'; --score measures a score instead",
+                self.predicted.iter().min().map_or("", String::as_str),
+                self.labels[0]
+            ));
+        }
+        if metric == Metric::Accuracy {
+            Ok(self.share(self.right, None))
+        } else {
+            self.read_and_measure(metric, self.positive(), None)
+        }
+    }
+
+    fn measure_classes_of_scores(&self, metric: Metric) -> Measured {
+        let scores = &self.scores;
+        let range = &scores.range;
+        scores.require_numbers()?;
+        let are_classes = scores.are_classes() && scores.column.is_none();
+        if are_classes && metric == Metric::Accuracy {
+            return Ok(self.share(scores.right.as_class, None));
+        }
+        let is_single = scores.width == 1;
+        let is_named = self.labels.iter().any(|label| scores.classes.contains(label))
+            && (!is_single || scores.scored_class().is_some());
+        let is_index = |label: &String| label.parse().is_ok_and(|index: usize| index < scores.width.max(2));
+        let is_indexed = self.labels.iter().all(is_index) && (!is_single || scores.scored_class().is_none());
+        if !is_named && !is_indexed {
+            let gives = if range.are_probabilities() { "probabilities" } else { "scores" };
+            return Err(format!("the model gives {gives}, and does not say of which classes"));
+        }
+        if is_single && !range.are_probabilities() && !range.are_logits() {
+            return Err(format!(
+                "{}, and no threshold for it is known; --score names another output",
+                range.no_probability()
+            ));
+        }
+        let way =
+            if is_single { "it is read as a logit and cut at 0" } else { "its largest column is the class" };
+        let note = (!range.are_probabilities()).then(|| format!("{}, so {way}", range.no_probability()));
+        if !is_single && metric == Metric::Accuracy {
+            return Ok(self.share(
+                if is_named { scores.right.largest_by_name } else { scores.right.largest_by_index },
+                note,
+            ));
+        }
+        let positive = scores.scored_class().filter(|_| is_named).unwrap_or("1");
+        self.read_and_measure(metric, (scores.width <= 2).then_some(positive), note)
+    }
+
+    /// A plain count works for any number of classes, and takes stray labels for errors.
+    fn share(&self, right: u64, note: Option<String>) -> Measurement {
+        Measurement { value: right as f64 / self.rows as f64, notes: note.into_iter().collect() }
+    }
+
+    /// The class of the score, or else the last of two labels, as in scikit-learn. `None` with more classes.
+    fn positive(&self) -> Option<&str> {
+        let named = self.scores.scored_class().filter(|class| self.labels.contains(*class));
+        let last = self.labels.iter().map(String::as_str).max_by(|one, other| by_value(one, other));
+        named.or_else(|| last.filter(|_| self.labels.len() == 2)).filter(|_| self.scores.width <= 2)
+    }
+
+    /// A `positive` class is measured against all others.
+    fn read_and_measure(&self, metric: Metric, positive: Option<&str>, note: Option<String>) -> Measured {
+        let has_too_many = self.labels.len().max(self.predicted.len()) >= LABELS_MAX
+            && self
+                .table
+                .iter()
+                .any(|row| row.label.is_none() || row.class.is_none() && !self.predicted.is_empty());
+        if has_too_many && positive.is_none() {
+            return Err(format!("there are more than {LABELS_MAX} classes"));
+        }
+        let reads_scores = !metric.is_of_classes() || self.predicted.is_empty();
+        let reads_classes = !self.predicted.is_empty() && (metric.is_of_classes() || positive.is_none());
+        let scores = reads_scores
+            .then(|| self.scores.rows().ok_or_else(|| self.scores.choose_a_column()))
+            .transpose()?;
+        let mut scores = scores.into_iter().flatten();
+        let rows = self.table.iter().map(|row| {
+            let [label, class] =
+                [(&self.labels, row.label), (&self.predicted, row.class)].map(|(names, index)| {
+                    let name = index.map_or("", |index| names[usize::from(index)].as_str());
+                    positive.map_or(name, |positive| if name == positive { "1" } else { "0" })
+                });
+            TableRow {
+                label,
+                class: reads_classes.then_some(class),
+                scores: scores.next().unwrap_or_default(),
+            }
+        });
+        let classes = match positive {
+            Some(_) => vec!["0".to_owned(), "1".to_owned()],
+            None if reads_scores => self.scores.classes.clone(),
+            None => Vec::new(),
+        };
+        let (sample, of_reader) = table::read(&self.scores.range.name, classes, rows)
+            .map_err(|error| for_flags(&error.to_string()))?;
+        let mut notes = Vec::from_iter(note);
+        match positive {
+            None => notes.extend(of_reader.iter().map(|note| for_flags(note))),
+            // Scores of the other class look like those of a very bad model.
+            Some(positive)
+                if positive.parse::<f64>().is_err()
+                    && reads_scores
+                    && self.scores.scored_class() != Some(positive) =>
+            {
+                notes.push(format!("high scores have to mean '{positive}'"));
+            }
+            Some(positive) if positive != "1" && !matches!(metric, Metric::Auc | Metric::Accuracy) => {
+                notes.push(format!("the positive class is '{positive}'"))
+            }
+            Some(_) => {}
+        }
+        Ok(Measurement { value: sample.value(metric).map_err(|reason| for_flags(&reason))?, notes })
+    }
+}
+
+/// The reader's advice names the settings of a manifest. Two of them are flags, and the others do not apply.
+fn for_flags(message: &str) -> String {
+    let message = message.replace("`classes`", "--classes").replace("`score`", "--score");
+    Vec::from_iter(message.split("; ").filter(|part| !part.contains('`'))).join("; ")
+}
