@@ -55,8 +55,9 @@ class Loading(RunnerTest):
         networks = {"a.h5": b"\x89HDF", "a.onnx": b"\x08", "a.pt": pickle.dumps(0x1950A86A20F9469CFC6C, protocol=2)}
         for name, contents in networks.items():
             warnings = self.load({"s.pkl": StandardScaler().fit(ROWS), name: contents}, file="s.pkl").warnings
-            self.assertRegex(warnings, f"not load {name}.* features, not predictions.* add a model.py")
-            self.assertNotIn("--steps", warnings)
+            self.assertRegex(warnings, f"not load {name}.* features, not predictions")
+            self.assertEqual("--steps" in warnings, name == "a.onnx")
+            self.assertEqual("add a model.py" in warnings, name != "a.onnx")
 
     def test_a_file_that_the_model_reads_is_not_called_unused(self):
         code = "import joblib\nmodel = joblib.load('inner.pkl')\n"

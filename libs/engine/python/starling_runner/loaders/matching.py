@@ -140,13 +140,10 @@ def for_matrix(base: Loaded, estimator: Estimator, version: Version, sample: Any
     base = replace(base, correction=base.correction or in_place(estimator, version, sample))
     if by_place:
         base = with_output_types_of(base, calling(base, lambda rows: narrowed_matrix(rows, by_place)), sample)
-    base = replace(
-        base,
-        warnings=[
-            *base.warnings,
-            *precision_trial.warnings_about_matrix(estimator.model, base.predict, sample, features),
-        ],
-    )
+    # No sample can state the type of a previous step's output.
+    if not version.follows_a_model:
+        doubts = precision_trial.warnings_about_matrix(estimator.model, base.predict, sample, features)
+        base = replace(base, warnings=[*base.warnings, *doubts])
     return replace(
         base,
         samples=[sample],

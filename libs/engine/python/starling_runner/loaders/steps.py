@@ -10,7 +10,7 @@ from typing import Any
 from .. import versions
 from ..errors import NotServable
 from ..loaded import MORE_STEPS_SINCE, STEPS_SINCE, Loaded, Version
-from . import boosters, column_plan, endings, estimators, features, independence, matrix_forms, step_links
+from . import boosters, chains, column_plan, endings, estimators, features, independence, matrix_forms, step_links
 from .features import LISTED_MAX, Estimator, listed
 from .step_links import USE_CODE
 
@@ -49,17 +49,22 @@ def ways_to_call(stated: Sequence[dict[str, Any]], version: Version) -> Ways:
     """`stated` is as `Step` in libs/engine/src/bundle/steps.rs has it."""
     version.require_level(STEPS_SINCE, "a model with `steps`")
     steps, has_unused = read_steps(stated, version)
+    chains.check(steps[0].saved, steps[-1].saved, version)
+    if chains.needs_transform(steps[-1].saved, version):
+        from sklearn.preprocessing import FunctionTransformer
+
+        steps.append(Step("features", FunctionTransformer()))
     body, tail = split(steps)
     *earlier, last = body
     if tail or last.alone or earlier and last.is_booster or any(step.columns for step in body):
         version.require_level(MORE_STEPS_SINCE, "boosters, named columns, calibrators, thresholds or names as `steps`")
     ending = None
-    if len(steps) == 1 and not last.alone:
+    if len(steps) == 1 and not last.alone and not version.precedes_a_model:
         ways = ways_of_object(last.saved, version)
     else:
         model = joined(body, version)
         ending = endings.Ending.of([(one.name, one.saved) for one in tail], model, bool(last.alone)) if tail else None
-        ways = features.ways_to_call(ending.after(model) if ending else model, version)
+        ways = features.ways_to_call(chains.adapt(ending.after(model) if ending else model, version), version)
 
     def prepare(way: Callable[[], Loaded]) -> Loaded:
         loaded = way()
@@ -67,7 +72,7 @@ def ways_to_call(stated: Sequence[dict[str, Any]], version: Version) -> Ways:
             loaded,
             call=loaded.call and replace(loaded.call, library=last.library, ending=ending),
             doubt=loaded.doubt or independence.doubt_about(ending and ending.calibrator),
-            is_joined=len(steps) > 1 or has_unused,
+            is_joined=len(steps) > 1 or has_unused or version.follows_a_model,
         )
 
     return (functools.partial(prepare, way) for way in ways)

@@ -22,6 +22,10 @@ FILES = [f"sample-predictions.{ending}" for ending in ("csv", "tsv", "parquet", 
 ROWS_MAX = 256
 # Relative to the largest number of a column. It allows sums in float32.
 TOLERANCE = 1e-4
+# A booster's thresholds are training values, so the rounding of a network before it can change a leaf. Such a model is
+# refused only if more than this share of the rows is beyond the wider tolerance.
+CHAIN_WRONG_SHARE = 0.1
+CHAIN_TOLERANCE = 0.05
 FLAGS = {"true": 1.0, "false": 0.0}
 HOW_TO_GIVE = (
     'In the training, save `pandas.DataFrame({"prediction": PREDICTIONS}).to_csv("sample-predictions.csv", index=False)` '
@@ -54,7 +58,7 @@ def rows_compared(runs: Any, kind: str, version: Version) -> int:
         return 0
     try:
         version.require_level(TRAINING_PREDICTIONS_SINCE, "a model with training predictions")
-        return compare(runs, read(), kind)
+        return compare(runs, read(), kind, version.follows_a_model)
     except Unusable as error:
         if version.registered is None:
             raise
@@ -64,7 +68,8 @@ def rows_compared(runs: Any, kind: str, version: Version) -> int:
 
 
 def ask_for_them(is_in_doubt: bool, version: Version) -> None:
-    if version.registered is None and not is_given() and (is_in_doubt or versions.differing):
+    can_compare = version.registered is None and not version.precedes_a_model
+    if can_compare and not is_given() and (is_in_doubt or versions.differing):
         versions.warn(f"Nothing shows that this equals the model that was trained. {HOW_TO_GIVE}.")
 
 
@@ -92,7 +97,8 @@ def read_without_node(name: str) -> Predictions:
     return Predictions(name, {one: [row.get(one) for row in rows[:ROWS_MAX]] for one in names}, len(rows))
 
 
-def compare(runs: Any, expected: Predictions, kind: str) -> int:
+def compare(runs: Any, expected: Predictions, kind: str, follows_a_model: bool) -> int:
+    """Returns the number of equal rows. Behind another model, the sample has only the first of the user's rows."""
     from . import samples
 
     count = samples.row_count()
@@ -100,23 +106,35 @@ def compare(runs: Any, expected: Predictions, kind: str) -> int:
         raise Unusable(f"{expected.file} needs the rows that were predicted; give them by `--sample FILE`")
     outputs = outputs_for_sample(runs)
     answered = len(next(iter(outputs.values())))
-    if expected.rows != (count or answered) and (count or min(expected.rows, answered) < ROWS_MAX):
+    is_counted = not follows_a_model and (count or min(expected.rows, answered) < ROWS_MAX)
+    if is_counted and expected.rows != (count or answered):
         raise Unusable(f"{expected.file} has {expected.rows} rows, and the sample {count or answered}")
     known, rows = dict(columns_of(outputs, runs.outputs)), min(answered, expected.rows)
+    differing: set[int] = set()
     for column, cells in expected.columns.items():
         if column not in known:
             text = f"{expected.file} has a column that is no output of the model"
             advice = f"it may have {versions.some_of(list(known))}, and needs a header, but no index"
             raise Unusable(f"{text}, '{column}'; {advice}", f"{text}; {advice}")
         name, found = known[column]
-        if wrong := wrong_rows(found[:rows], cells[:rows]):
+        wrong = wrong_rows(found[:rows], cells[:rows])
+        differing.update(wrong)
+        if follows_a_model and name != "label":
+            wrong = wrong_rows(found[:rows], cells[:rows], CHAIN_TOLERANCE)
+        if len(wrong) > (CHAIN_WRONG_SHARE * rows if follows_a_model else 0):
+            earlier = "that the earlier steps and their options are those of the training, " if follows_a_model else ""
             cures = "".join(f". {versions.cure(library, *both)}" for library, both in versions.differing.items())
             raise Misfit(
                 f"its output '{name}' differs from the training predictions in {len(wrong)} of {rows} rows, first in row "
-                f"{wrong[0] + 1}; check that no step is missing or out of order, and that the sample has the rows as "
-                f"they were before any step{versions.writers()}{cures}"
+                f"{wrong[0] + 1}; check {earlier}that no step is missing or out of order, and that the sample has the "
+                f"rows as they were before any step{versions.writers()}{cures}"
             )
-    return rows
+    if differing:
+        versions.warn(
+            f"The model differs from the training predictions in {len(differing)} of {rows} rows, first in row "
+            f"{min(differing) + 1}. Rounding in an earlier step can explain that much, but so can a similar model."
+        )
+    return rows - len(differing)
 
 
 def outputs_for_sample(runs: Any) -> dict[str, list[Any]]:
@@ -158,14 +176,14 @@ def columns_of(
     yield from ((name, (name, values)) for name, values in outputs.items())
 
 
-def wrong_rows(found: list[Any], cells: list[Any]) -> list[int]:
+def wrong_rows(found: list[Any], cells: list[Any], tolerance: float = TOLERANCE) -> list[int]:
     ours = [flat(row) for row in found]
     theirs = [
         elements_of(cell) if isinstance(row, list) and not is_text(own) else flat(cell)
         for row, own, cell in zip(found, ours, cells, strict=True)
     ]
     numbers = (number_of(cell) for row in theirs for cell in row)
-    margin = TOLERANCE * max((abs(one) for one in numbers if one is not None and math.isfinite(one)), default=0)
+    margin = tolerance * max((abs(one) for one in numbers if one is not None and math.isfinite(one)), default=0)
     return [
         place
         for place, (one, other) in enumerate(zip(ours, theirs, strict=True))

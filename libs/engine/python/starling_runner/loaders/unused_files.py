@@ -10,7 +10,7 @@ from typing import Literal
 
 from .. import versions
 from ..environments import writers
-from ..loaded import Call
+from ..loaded import Call, Version
 
 SAVED = re.compile(
     # Pickles from protocol 2 on, and estimators in the earlier ones.
@@ -43,9 +43,10 @@ def warn(file: str | None, read_files: Sequence[str], call: Call | None) -> bool
     if not unused:
         return False
     warning = f"Starling does not load {versions.some_of(unused)}. "
-    if call and hasattr(call.model, "transform") and not hasattr(call.model, "predict"):
+    is_last = not Version.read().precedes_a_model
+    if is_last and call and hasattr(call.model, "transform") and not hasattr(call.model, "predict"):
         warning += f"The {type(call.model).__name__} only transforms, so callers get features, not predictions. "
-    if "network" in kinds.values():
+    if any(kind == "network" and not name.endswith(".onnx") for name, kind in kinds.items()):
         warning += "To serve a neural network with the other files, add a model.py that loads and calls them"
     else:
         warning += "If the model needs such a file as a step, name all steps in their order by --steps"

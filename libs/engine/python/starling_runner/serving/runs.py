@@ -38,7 +38,8 @@ class Runs:
         samples = [part for sample in loaded.samples for part in form.split(first_rows(form, sample))]
         self.sample = form.parts(samples[0])
         self.inputs = self.specify_inputs(samples)
-        if registered is not None:
+        # Behind another part of a chain, the pickles have no registered inputs.
+        if registered is not None and registered["inputs"]:
             self.inputs = registered_inputs(self.inputs, registered["inputs"])
         lengths = {tensors.shape(part)[0] for name, part in self.sample.items() if name not in form.optional}
         if len(lengths) > 1 or 0 in lengths:
