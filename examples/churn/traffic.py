@@ -20,7 +20,7 @@ TIMEOUT_SECONDS = 30
 
 def post(url: str, body: dict[str, Any]) -> Any:
     headers = {"Content-Type": "application/json"}
-    if token := os.environ.get("STARLING_TOKEN"):
+    if token := "".join(os.environ.get("STARLING_TOKEN", "").split()):
         headers["Authorization"] = f"Bearer {token}"
     request = urllib.request.Request(url, json.dumps(body).encode(), headers)
     with urllib.request.urlopen(request, timeout=TIMEOUT_SECONDS) as response:

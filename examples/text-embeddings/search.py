@@ -15,7 +15,7 @@ def main() -> None:
 
     url = os.environ.get("STARLING_URL", "http://localhost:8000")
     # A node on your own machine accepts any API key. Other nodes need a Starling token.
-    client = OpenAI(base_url=f"{url}/v1", api_key=os.environ.get("STARLING_TOKEN", "unused"))
+    client = OpenAI(base_url=f"{url}/v1", api_key="".join(os.environ.get("STARLING_TOKEN", "unused").split()))
     query = client.embeddings.create(model="search", input=[question]).data[0].embedding
 
     entries = pyarrow.parquet.read_table("vectors.parquet").to_pydict()

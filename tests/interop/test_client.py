@@ -14,6 +14,7 @@ import sys
 import tempfile
 import textwrap
 import threading
+import traceback
 import unittest
 import warnings
 from pathlib import Path
@@ -35,6 +36,7 @@ from sklearn.impute import SimpleImputer
 from sklearn.linear_model import LogisticRegression, Ridge
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder
+from sum_model import sum_of
 
 from node import BINARY, ROOT, Node, eventually
 
@@ -418,6 +420,75 @@ class Client(unittest.TestCase):
         self.assertRaises(starling.PermissionDenied, viewer.command, "model", "delete", "sums")
         sealed.stop()
         self.assertRaises(starling.Unavailable, own.predict, "sums", np.ones((2, 2)))
+
+
+class Labels(unittest.TestCase):
+    def test_a_series_is_never_silently_matched_with_row_numbers(self):
+        alignment = importlib.import_module("starling_client.alignment")
+        table = pd.DataFrame({"starling_row": range(4)})
+        array = table.copy()
+        array.attrs[alignment.NUMBERED_ROWS] = 4
+        for name, predictions, index, expected in [
+            ("the same numbers", array, range(4), "matched"),
+            ("some rows", array, [1, 3], "matched"),
+            ("some predictions", array[2:], range(4), "matched"),
+            ("ranked predictions", array[::-1], range(4), "matched"),
+            ("a test split", array, [9, 2, 7, 0], "refused"),
+            ("a sorted part of a split", array, [2, 7], "refused"),
+            ("all rows, shuffled", array, [2, 0, 3, 1], "refused"),
+            ("the last rows", array, range(2, 6), "refused"),
+            ("the first rows", array, range(9), "warned"),
+            ("some rows, reversed", array, [3, 1], "warned"),
+            ("the index of the rows", array.set_axis([9, 2, 7, 0]), [0, 9, 5], "matched"),
+            ("a table of an array", table, [9, 2, 7, 0], "refused"),
+            ("a table, shuffled", table, [2, 0, 3, 1], "matched"),
+            ("a table, in part", table, [7, 2], "matched"),
+            ("concatenated", pd.concat([array, array]), range(8), "refused"),
+            ("renumbered", pd.concat([array, array[:1]], ignore_index=True), [9, 2, 7, 0, 5], "refused"),
+            ("renumbered, in part", pd.concat([array, array], ignore_index=True), [1, 6], "matched"),
+            ("names", table.set_axis(list("abcd")), list("dxya"), "matched"),
+            ("no overlap", array, list("abcd"), "refused"),
+        ]:
+            labels = pd.Series(list(index), index)
+            with self.subTest(name), warnings.catch_warnings(record=True) as warned:
+                warnings.simplefilter("always")
+                if expected == "refused":
+                    with self.assertRaisesRegex(starling.InvalidRequest, "to_numpy.*predictions.index"):
+                        alignment.aligned(labels, predictions)
+                    continue
+                matched = [row if row in index else None for row in predictions.index]
+                self.assertEqual(alignment.aligned(labels, predictions), matched)
+                self.assertEqual(bool(warned), expected == "warned")
+
+    def test_rows_without_an_index_refuse_shuffled_labels(self):
+        node.serve("numbers", "v1", sum_of("a"))
+        values = [float(row) for row in range(1200)]
+        for rows in (pa.table({"a": values}), [{"a": 1}, {"a": 2}], {"columns": ["a"], "data": [[1], [2]]}):
+            found = cluster.predict("numbers", rows)
+            labels = pd.Series(1, found.index[::-1])
+            self.assertRaisesRegex(starling.InvalidRequest, "row numbers", cluster.feedback, found, labels=labels)
+
+
+class Tokens(unittest.TestCase):
+    def test_white_space_is_ignored_and_no_error_quotes_a_token(self):
+        token = node.run("token", "create", "from-file", "--role", "viewer").strip()
+        cases = [
+            (f" {token}\r\n", "role predictor"),
+            (f"{token}\nx", "ASCII"),
+            (f"{token}\u200b", "ASCII"),
+            (" ", "ASCII"),
+        ]
+        for address in ({"url": f"http://{node.rest}"}, {"server": node.grpc}):
+            for text, expected in cases:
+                for argument, variables in [(text, {}), (None, {"STARLING_TOKEN": text})]:
+                    with (
+                        mock.patch.dict(os.environ, variables),
+                        self.assertRaisesRegex(starling.StarlingError, expected) as raised,
+                    ):
+                        starling.connect(**address, token=argument, binary=BINARY).predict("any", {"a": 1})
+                    self.assertNotIn(token, "".join(traceback.format_exception(raised.exception)))
+        with self.assertRaisesRegex(starling.InvalidRequest, "^`url` must be"):
+            starling.connect(url=f"http://:{token}@{node.rest}")
 
 
 class Graphs(unittest.TestCase):

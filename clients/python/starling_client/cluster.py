@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlencode
 
 from . import frames, inspection
+from .alignment import NUMBERED_ROWS, ROWS_MAX, aligned
 from .binary import Binary, flags
 from .errors import InvalidRequest, NotFound
-from .transport import Transport, check_url
+from .transport import Transport, check_token, check_url
 
 if TYPE_CHECKING:
     import pandas
 
     from .saving import Saved
 
-ROWS_MAX = 1000
 REJECTED = {"invalid": InvalidRequest, "out_of_range": InvalidRequest, "unknown": NotFound}
 
 
@@ -51,12 +51,14 @@ def connect(
     `url` is the address of the REST port. Given alone, it needs no program, and allows only `predict`, `feedback` and
     `query`. `ca` is a file with the authorities to trust, and `timeout` the seconds that a request may take.
     """
+    token = check_token(token, "`token`")
+    given_token = token or check_token(os.environ.get("STARLING_TOKEN"), "STARLING_TOKEN")
     given = {"STARLING_TOKEN": token, "STARLING_CA": ca and os.fspath(ca)}
     program = Binary(binary, server, {name: str(value) for name, value in given.items() if value})
     if url and not server:
-        token, ca = token or os.environ.get("STARLING_TOKEN"), ca or os.environ.get("STARLING_CA")
+        ca = ca or os.environ.get("STARLING_CA")
         authorities = Path(ca).read_text("utf-8") if ca else ""
-        return Cluster(Transport([check_url(url, bool(token))], token, authorities, True, timeout), None)
+        return Cluster(Transport([check_url(url, bool(given_token))], given_token, authorities, True, timeout), None)
     found = json.loads(program.run(["connection", "-o", "json"], shows_messages=False))
     urls = [check_url(url, bool(token))] if url else found["rest"]
     if not urls:
@@ -64,7 +66,8 @@ def connect(
             f"{found['server']} is not the node's own address, so its REST port is unknown; give both, as in "
             f"connect({found['server']!r}, url='http://localhost:8000')"
         )
-    return Cluster(Transport(urls, found["token"], found["authorities"], found["trusts_system"], timeout), program)
+    token = check_token(found["token"], "the token of the login")
+    return Cluster(Transport(urls, token, found["authorities"], found["trusts_system"], timeout), program)
 
 
 class Cluster:
@@ -135,13 +138,19 @@ class Cluster:
         query = urlencode(written | ({} if key is None else {"routing_key": key}))
         path += f":predict?{query}" if query else ":predict"
         if isinstance(rows, Mapping):
-            return self._predict(path, dict(rows), None)
+            predictions = self._predict(path, dict(rows), None)
+            predictions.attrs[NUMBERED_ROWS] = len(predictions)
+            return predictions
+        has_index = hasattr(rows, "iloc")
         rows = frames.converted(rows)
         count = frames.count(rows)
         index = rows.index if hasattr(rows, "iloc") else pandas.RangeIndex(count)
         spans = (range(start, min(start + ROWS_MAX, count)) for start in range(0, count, ROWS_MAX))
         parts = [self._predict(path, frames.taken(rows, span), index[span.start : span.stop], count) for span in spans]
-        return pandas.concat(parts) if parts else pandas.DataFrame(index=index)
+        predictions = pandas.concat(parts) if parts else pandas.DataFrame(index=index)
+        if not has_index:
+            predictions.attrs[NUMBERED_ROWS] = count
+        return predictions
 
     def feedback(
         self, predictions: "pandas.DataFrame", *, labels: Any = None, rewards: Any = None, **fields: Any
@@ -154,7 +163,7 @@ class Cluster:
         """
         if (labels is None) == (rewards is None):
             raise InvalidRequest("give either `labels` or `rewards`")
-        values = aligned(rewards if labels is None else labels, predictions.index)
+        values = aligned(rewards if labels is None else labels, predictions)
         items = []
         for decision, row, value in zip(predictions.starling_decision, predictions.starling_row, values, strict=True):
             kind = "flag" if isinstance(value, bool) else "label" if isinstance(value, str) else "value"
@@ -269,16 +278,3 @@ class Cluster:
         if saved and saved.comparison:
             engine = f"{engine or 'ONNX Runtime'}; {saved.comparison}"
         return Version(name, result["label"], engine, notes + result["warnings"], result["rollout"])
-
-
-def aligned(values: Any, index: Any) -> list[Any]:
-    """A value for each entry of the index, with None for those that a Series lacks."""
-    if hasattr(values, "iloc") and not values.index.equals(index):
-        if not values.index.is_unique or not index.isin(values.index).any():
-            raise InvalidRequest("the index of the values does not match that of the predictions; give a list instead")
-        by_label = dict(zip(values.index, values.tolist(), strict=True))
-        values = [by_label.get(label) for label in index]
-    values = frames.plain(values)
-    if not isinstance(values, list) or len(values) != len(index):
-        raise InvalidRequest(f"there must be a value for each of the {len(index)} predictions")
-    return values

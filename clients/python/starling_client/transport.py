@@ -3,6 +3,7 @@
 import http.client
 import ipaddress
 import json
+import re
 import ssl
 import time
 from collections.abc import Sequence
@@ -85,9 +86,19 @@ class Transport:
         return context
 
 
+def check_token(token: str | None, source: str) -> str | None:
+    """Strips white space. Python's own error for an invalid header would quote the token."""
+    if not token:
+        return None
+    stripped = str(token).strip()
+    if not re.fullmatch("[!-~]+", stripped):
+        raise InvalidRequest(f"{source} must be one word of visible ASCII, as `starling token create` prints it")
+    return stripped
+
+
 def check_url(url: str, has_token: bool) -> str:
     address = urlsplit(url)
-    if address.scheme not in ("http", "https") or not address.hostname or address.username or address.query:
+    if address.scheme not in ("http", "https") or not address.hostname or "@" in address.netloc or address.query:
         raise InvalidRequest("`url` must be such as http://localhost:8000 or https://starling.example.com")
     if has_token and address.scheme == "http" and not is_loopback(address.hostname):
         raise InvalidRequest(f"a token is sent only over TLS; give the address as https://{address.netloc}")
