@@ -34,6 +34,7 @@ from sklearn.feature_extraction import DictVectorizer
 from sklearn.feature_extraction.text import TfidfVectorizer
 from sklearn.impute import SimpleImputer
 from sklearn.linear_model import LogisticRegression, Ridge
+from sklearn.model_selection import GridSearchCV
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder
 from sum_model import sum_of
@@ -173,6 +174,29 @@ class Client(unittest.TestCase):
             starling.InvalidRequest, "at least 50", cluster.push, "few", models[0], sample=ROWS[:9], monitor=True
         )
         self.assertNotIn("few", node.run("get", "models"))
+
+    def test_the_values_of_unused_columns_stay_on_this_machine(self):
+        people = [f"person{row % 7}x" for row in range(400)]
+        rows = pd.concat([drawn_frame(seed).reset_index(drop=True).add_suffix(f".{seed}") for seed in (0, 1)], axis=1)
+        typed = rows.assign(name=people, team=pd.Categorical(people), ssn=900551234, a=np.arange(400.0))
+        columns = make_column_transformer(("drop", ["name", "a"]), (SimpleImputer(), [-1]), (SimpleImputer(), []))
+        pipeline = make_pipeline(columns, Ridge())
+        for name, model, rows in [
+            ("unused", pipeline, typed[["name", "team", "ssn", "a"]]),
+            ("searched", GridSearchCV(make_pipeline(make_pipeline(columns), Ridge()), {}, cv=2), typed),
+        ]:
+            with self.subTest(name):
+                version = cluster.push(name, model.fit(rows, rows.a), sample=rows, monitor=True)
+                self.assertEqual(version.engine.startswith("native"), rows is not typed)
+                reference = node.run("get", "driftreferences", f"{name}.v1", "-o", "json")
+                self.assertEqual(
+                    re.findall(rb"person\dx|900551234", pulled(name).read_bytes() + reference.encode()), []
+                )
+                sample = json.loads(subprocess.check_output(["tar", "xOf", pulled(name), "sample.json"]))
+                values = pd.DataFrame(sample["data"], columns=sample["columns"]).map(str, na_action="ignore").nunique()
+                self.assertEqual(list(values.index[values > 1]), ["a"])
+                for sent in (rows, rows[["a"]]):
+                    np.testing.assert_allclose(cluster.predict(name, sent).output, model.predict(rows), atol=1e-9)
 
     def test_arrays_texts_and_records(self):
         texts, records = (

@@ -257,7 +257,7 @@ class Cluster:
                     saving.write_sample(sample, folder / "sample.json")
             if table is not False and table is not None and not is_path(table):
                 reference = Path(temporary, "training-rows.jsonl")
-                saving.write_reference(table, reference, saved.input_name if saved else None)
+                saving.write_reference(table, reference, saved)
                 table = reference
             return self._send(command, name, folder if saved else model, {"monitor": table, **options}, saved)
 

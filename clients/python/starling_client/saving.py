@@ -23,7 +23,7 @@ from typing import Any
 
 import cloudpickle
 
-from . import adapters, frames, inspection
+from . import adapters, frames, inspection, unused_columns
 from .errors import InvalidRequest, explained
 from .project_files import NAMED_MAX, ProjectFiles
 
@@ -57,6 +57,8 @@ class Saved:
     input_name: str | None = None
     # What the client has compared a converted network with.
     comparison: str = ""
+    # The columns of the sample that the model never reads, and that a request may leave out.
+    unused: Sequence[Any] = ()
 
     def advice_for(self, refusal: str) -> str:
         if "this model runs only in" in refusal:
@@ -139,6 +141,7 @@ def save(
     called = f"`{method}` of {title}" if method else title
     failure = f"calling {called} with rows of the sample ({type(sample).__name__}) failed"
     table = checked(sample)
+    unused = unused_columns.find(model, table)
     notes = []
     if callable(model) and not method:
         if isinstance(model, functools.partial) and is_data(model):
@@ -149,7 +152,7 @@ def save(
     elif needs_adapter(model, sample):
         model, table = adapters.adapted(model, sample)
         notes.append(f"The model needs its rows in the types of {frames.library_of(sample)}, so it runs in Python.")
-    rows = write_sample(table, folder / "sample.json")
+    rows = write_sample(table, folder / "sample.json", unused)
     write_pickle(model, folder / PICKLE, title)
     with explained(failure, USE_FUNCTION):
         answers = inspection.answers_of(model, rows)
@@ -167,7 +170,9 @@ def save(
         requirements = [*pins, *(name for name in FOR_LOADING if name not in named)]
     (folder / "requirements.txt").write_text("".join(f"{line}\n" for line in requirements), "utf-8")
     (folder / ".python-version").write_text("{}.{}\n".format(*sys.version_info))
-    return Saved([note for note in (*notes, files.listing(), files.advice()) if note], files.advice())
+    # A node cannot see through an adapter, so it requires all columns.
+    optional = unused_columns.find(model, table)
+    return Saved([note for note in (*notes, files.listing(), files.advice()) if note], files.advice(), unused=optional)
 
 
 def needs_adapter(model: Any, sample: Any) -> bool:
@@ -243,10 +248,11 @@ def checked(sample: Any) -> Any:
     return sample
 
 
-def write_sample(sample: Any, file: Path) -> Any:
+def write_sample(sample: Any, file: Path, unused: Sequence[Any] = ()) -> Any:
     """Returns the rows that it has drawn."""
     rows = frames.drawn(checked(sample), SAMPLE_ROWS, with_gaps=True)
-    written = frames.encoded(table := frames.as_table(rows))
+    table = unused_columns.masked(rows, unused) if unused else frames.as_table(rows)
+    written = frames.encoded(table)
     if frames.is_frame(table):
         # A release sees by the first key that the sample decides the types.
         written = {"dtypes": frames.dtypes(table), **written}
@@ -258,12 +264,15 @@ def write_sample(sample: Any, file: Path) -> Any:
     return rows
 
 
-def write_reference(sample: Any, file: Path, input_name: str | None = None) -> None:
+def write_reference(sample: Any, file: Path, saved: Saved | None) -> None:
     """The binary reads this file on this machine, and sends only a summary."""
     if isinstance(sample, Mapping):
         drawn = {name: frames.drawn(checked(values), REFERENCE_ROWS) for name, values in sample.items()}
         sample = frames.with_list_cells(drawn)
     sample = frames.converted(sample)
+    if saved and saved.unused and frames.is_frame(sample):
+        sample = sample.drop(columns=saved.unused, errors="ignore")
+    input_name = saved.input_name if saved else None
     rows = frames.encoded(table := frames.as_table(frames.drawn(sample, REFERENCE_ROWS)))
     if frames.is_frame(table):
         rows = [dict(zip(rows["columns"], row, strict=True)) for row in rows["data"]]
