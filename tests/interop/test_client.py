@@ -1,10 +1,12 @@
 """The Python client, from an object in a notebook to labels for its predictions."""
 
 import ast
+import collections
 import contextlib
 import datetime
 import decimal
 import importlib
+import io
 import json
 import os
 import pickle
@@ -34,7 +36,8 @@ from sklearn.feature_extraction import DictVectorizer
 from sklearn.feature_extraction.text import TfidfVectorizer
 from sklearn.impute import SimpleImputer
 from sklearn.linear_model import LogisticRegression, Ridge
-from sklearn.model_selection import GridSearchCV
+from sklearn.metrics import recall_score, roc_auc_score
+from sklearn.model_selection import GridSearchCV, train_test_split
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder
 from sum_model import sum_of
@@ -444,6 +447,80 @@ class Client(unittest.TestCase):
         self.assertRaises(starling.PermissionDenied, viewer.command, "model", "delete", "sums")
         sealed.stop()
         self.assertRaises(starling.Unavailable, own.predict, "sums", np.ones((2, 2)))
+
+
+class Loop(unittest.TestCase):
+    def test_from_push_to_rollback_without_a_manifest(self):
+        draw = np.random.default_rng(0)
+        rows = pd.DataFrame(draw.normal(size=(1200, 2)), columns=["age", "balance"])
+        truth = pd.Series(np.where(rows.age + rows.balance + draw.normal(size=len(rows)) > 0, "leaves", "low"))
+        train, new, train_labels, labels = train_test_split(rows, truth, random_state=0)
+        new = new.assign(balance=new.balance + 1)
+        first = LogisticRegression().fit(train.assign(balance=0.0), train_labels)
+        better = LogisticRegression().fit(train, train_labels)
+        aucs = [roc_auc_score(labels, model.predict_proba(new)[:, 1]) for model in (first, better)]
+        traffic = lambda: cluster.versions("loop").traffic.to_dict()
+
+        cluster.push("loop", first, sample=train, monitor=True)
+        self.assertRaisesRegex(starling.InvalidRequest, "no earlier version", cluster.rollback, "loop")
+        self.assertRaisesRegex(starling.InvalidRequest, "no running rollout", cluster.promote, "loop")
+        with self.assertWarnsRegex(UserWarning, "cluster.feedback"):
+            self.assertEqual(cluster.quality("loop", as_frame=True).labeled.sum(), 0)
+        cluster.feedback(cluster.predict("loop", new), labels=labels.sort_index())
+        quality = cluster.quality("loop", as_frame=True).loc["v1"]
+        self.assertAlmostEqual(quality.auc, aucs[0])
+        recalls = recall_score(labels, first.predict(new), average=None)
+        np.testing.assert_allclose([quality.recall_leaves, quality.recall_low_class], recalls)
+        self.assertTrue(quality.recall_low < quality.recall < quality.recall_high)
+        self.assertEqual(cluster.quality("loop", as_frame=True, every="week").loc["v1"].labeled.sum(), len(new))
+        with self.assertWarnsRegex(UserWarning, "such as the outputs"):
+            self.assertEqual(cluster.drift("loop").drifted.to_dict(), {"balance": True, "age": False})
+            self.assertEqual(cluster.drift("loop", every="day").loc["balance"].drifted.tolist(), [True])
+
+        cluster.release("loop", better, sample=train, monitor=True, canary=90)
+        self.assertEqual(traffic(), {"v1": 0.1, "v2": 0.9})
+        compared = cluster.quality("loop", "v1", "v2", as_frame=True).loc["auc"]
+        np.testing.assert_allclose([compared.baseline, compared.candidate], aucs)
+        self.assertEqual(compared.better, "v2")
+        with contextlib.redirect_stderr(io.StringIO()) as messages:
+            cluster.promote("loop")
+        self.assertIn("enough requests", messages.getvalue())
+        served = collections.Counter(v1=1)
+
+        def is_promoted():
+            for _ in range(50):
+                served[node.post("/v1/models/loop:predict", {"age": 1, "balance": 2})[1]["x-starling-version"]] += 1
+            return cluster.versions("loop").rollout_state["v2"] == "promoted"
+
+        eventually("the canary is promoted", is_promoted)
+        eventually("all requests are counted", lambda: cluster.versions("loop").requests.to_dict() == served)
+        self.assertEqual(traffic(), {"v1": 0, "v2": 1})
+        self.assertEqual((cluster.rollback("loop"), traffic()), ("v1", {"v1": 1, "v2": 0}))
+
+    def test_a_rollback_ends_a_canary_and_then_goes_back_further(self):
+        for label, inputs in [("v1", "abc"), ("v2", "bac")]:
+            (file := folder / "steps.onnx").write_bytes(sum_of(*inputs))
+            cluster.push("steps", file)
+            cluster.promote("steps", label)
+        file.write_bytes(sum_of(*"cba"))
+        for options in [*({"canary": one} for one in (0, 100, True, "10")), {"wait": True}, {"template": "t"}]:
+            with self.assertRaisesRegex(starling.InvalidRequest, "`canary`"):
+                cluster.release("steps", file, **{"canary": 10, **options})
+        gates = []
+        for canary in (None, 10):
+            with contextlib.redirect_stderr(io.StringIO()) as plan:
+                cluster.release("steps", file, canary=canary, dry_run=True)
+            gates.append(re.search("gates: .*", plan.getvalue())[0])
+        self.assertEqual(*gates)
+        cluster.release("steps", file, canary=2.5)
+        self.assertEqual(cluster.versions("steps").loc["v3", ["traffic", "rollout_state"]].tolist(), [0.025, "running"])
+        self.assertEqual([cluster.rollback("steps"), cluster.rollback("steps")], ["v2", "v1"])
+        versions = cluster.versions("steps")
+        self.assertEqual(
+            (versions.traffic["v1"], versions.reason.dropna().to_dict()), (1, {"v3": "undone by a person"})
+        )
+        for call in (cluster.versions, cluster.promote, cluster.rollback):
+            self.assertRaises(starling.NotFound, call, "nothing")
 
 
 class Labels(unittest.TestCase):

@@ -7,7 +7,7 @@ import subprocess
 import sys
 import sysconfig
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -18,6 +18,10 @@ ERRORS = {2: InvalidRequest, 3: Unavailable, 4: NotFound, 5: InvalidRequest, 6: 
 # The exit code for a refusal does not tell these from the others.
 OF_PERMISSIONS = ("requires the role", "this token", "`starling token create")
 LINES_KEPT = 200
+
+
+def show(message: str) -> None:
+    print(message, file=sys.stderr, flush=True)
 
 
 @dataclass(frozen=True)
@@ -36,7 +40,7 @@ class Binary:
             )
         return found
 
-    def run(self, arguments: Sequence[object], shows_messages: bool = True) -> str:
+    def run(self, arguments: Sequence[object], on_message: Callable[[str], object] = show) -> str:
         """Returns what it has printed. Its messages appear as they come, also in a notebook."""
         command = [self.find(), *(["--server", self.server] if self.server else []), *map(str, arguments)]
         lines: collections.deque[str] = collections.deque(maxlen=LINES_KEPT)
@@ -46,8 +50,8 @@ class Binary:
                 try:
                     for line in process.stderr or ():
                         lines.append(line)
-                        if shows_messages and not line.startswith("error: "):
-                            print(line, end="", file=sys.stderr, flush=True)
+                        if not line.startswith("error: "):
+                            on_message(line.removesuffix("\n"))
                 except KeyboardInterrupt:
                     process.terminate()
                     raise

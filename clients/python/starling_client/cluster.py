@@ -2,19 +2,20 @@
 
 import io
 import json
+import numbers
 import os
 import sys
 import tempfile
 import warnings
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlencode
 
-from . import frames, inspection
+from . import frames, inspection, reports
 from .alignment import NUMBERED_ROWS, ROWS_MAX, aligned
-from .binary import Binary, flags
+from .binary import Binary, flags, show
 from .errors import InvalidRequest, NotFound
 from .transport import Transport, check_token, check_url
 
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 
     from .saving import Saved
 
+NOTICES = ("warning: ", "note: ")
 REJECTED = {"invalid": InvalidRequest, "out_of_range": InvalidRequest, "unknown": NotFound}
 
 
@@ -59,7 +61,7 @@ def connect(
         ca = ca or os.environ.get("STARLING_CA")
         authorities = Path(ca).read_text("utf-8") if ca else ""
         return Cluster(Transport([check_url(url, bool(given_token))], given_token, authorities, True, timeout), None)
-    found = json.loads(program.run(["connection", "-o", "json"], shows_messages=False))
+    found = json.loads(program.run(["connection", "-o", "json"], lambda _: None))
     urls = [check_url(url, bool(token))] if url else found["rest"]
     if not urls:
         raise InvalidRequest(
@@ -110,10 +112,55 @@ class Cluster:
         monitor: Any = False,
         requirements: Iterable[str] | None = None,
         code: "Iterable[str | os.PathLike[str]] | None" = None,
+        canary: float | None = None,
         **options: Any,
     ) -> Version:
-        """Like `push`, and rolls the version out as `starling release` does. With `wait=True` it may raise `RolledBack`."""
-        return self._upload(["release"], name, model, sample, monitor, requirements, code, options)
+        """Like `push`, and rolls the version out as `starling release` does. With `wait=True` it may raise `RolledBack`.
+
+        `canary=10` gives the version 10% of the traffic until `promote` or `rollback`.
+        """
+        with tempfile.TemporaryDirectory(prefix="starling-") as folder:
+            if canary is not None:
+                if options.get("template") or options.get("wait"):
+                    raise InvalidRequest("`canary` lasts until `promote`, so it excludes `template` and `wait`")
+                options["template"] = Path(folder, "canary.yaml")
+                options["template"].write_text(json.dumps(canary_template(canary)))
+            return self._upload(["release"], name, model, sample, monitor, requirements, code, options)
+
+    def promote(self, name: str, version: str | None = None, **options: Any) -> None:
+        """Approves the model's running rollout, which goes on once its checks pass. `full=True` does not wait for them.
+
+        Without a rollout, `version` gets all traffic. Keywords are flags of `rollout promote`, or of `route set`.
+        """
+        if version is not None:
+            self.command("route", "set", name, f"{version}=100", **options)
+        elif rollout := self._route(name).get("owner"):
+            self.command("rollout", "promote", rollout, **options)
+        else:
+            raise InvalidRequest(
+                f"{name} has no running rollout; `versions` shows how the last one ended, and "
+                f"promote({name!r}, VERSION) gives a version all traffic"
+            )
+        route = self._route(name)
+        show(traffic_summary(name, route))
+        if route.get("owner"):
+            show("The rollout goes on once the new version has answered enough requests to pass its checks.")
+
+    def rollback(self, name: str) -> str:
+        """Returns the traffic to the previous version, and returns its label. Each call goes back one more version."""
+        target = self._json("get", "models", name)[0].get("rollback")
+        if not target:
+            raise InvalidRequest(f"{name} has no earlier version to return to; promote({name!r}, VERSION) chooses one")
+        if target["rollout"]:
+            self.command("rollout", "undo", target["rollout"])
+        else:
+            self.command("route", "set", name, f"{target['version']}=100")
+        return str(target["version"])
+
+    def versions(self, name: str) -> "pandas.DataFrame":
+        """A row for each version, with its share of the traffic, its requests, and its last rollout."""
+        model = self._json("get", "models", name)[0]
+        return reports.versions(model, self._route(name), self._json("get", "rollouts", name))
 
     def predict(
         self,
@@ -194,15 +241,41 @@ class Cluster:
             table = table.flatten()
         return table.to_pandas()
 
-    def quality(self, name: str, **options: Any) -> Any:
-        """The report of `starling quality`, as its JSON. Keywords are its flags."""
-        return json.loads(self.command("quality", name, output="json", **options))
+    def quality(self, name: str, *versions: str, as_frame: bool = False, **options: Any) -> Any:
+        """The report of `starling quality`, as its JSON. Keywords are its flags.
+
+        `as_frame=True` returns a row for each version, or for each metric if two versions are compared.
+        """
+        report = self._json("quality", name, *versions, on_message=(lambda _: None) if as_frame else show, **options)
+        if not as_frame:
+            return report
+        for note in report["notes"]:
+            warnings.warn(note, stacklevel=2)
+        return reports.quality(report, by_period=bool(options.get("every")))
+
+    def drift(self, name: str, **options: Any) -> "pandas.DataFrame":
+        """The report of `starling drift`, with a row for each input and output. Keywords are its flags."""
+        messages: list[str] = []
+        report = self._json("drift", name, on_message=messages.append, **options)
+        notes = [line.partition(": ")[2] for line in messages if line.startswith(NOTICES)]
+        for note in dict.fromkeys(notes + reports.drift_notes(report)):
+            warnings.warn(note, stacklevel=2)
+        return reports.drift(report)
 
     def command(self, *arguments: object, **options: Any) -> str:
         """Runs any command of `starling` on this cluster, and returns what it prints."""
+        return self._program().run([*arguments, *flags(options)])
+
+    def _program(self) -> Binary:
         if self._binary is None:
             raise InvalidRequest("this call runs `starling`, which needs the gRPC address: connect(SERVER, url=...)")
-        return self._binary.run([*arguments, *flags(options)])
+        return self._binary
+
+    def _json(self, *arguments: object, on_message: Callable[[str], object] = show, **options: Any) -> Any:
+        return json.loads(self._program().run([*arguments, "--output=json", *flags(options)], on_message))
+
+    def _route(self, name: str) -> Any:
+        return next(iter(self._json("get", "routes", name)), {})
 
     def _predict(self, path: str, rows: Any, index: Any, all_rows: int = 0) -> "pandas.DataFrame":
         answer, headers = self._transport.post(
@@ -278,3 +351,17 @@ class Cluster:
         if saved and saved.comparison:
             engine = f"{engine or 'ONNX Runtime'}; {saved.comparison}"
         return Version(name, result["label"], engine, notes + result["warnings"], result["rollout"])
+
+
+def canary_template(percent: Any) -> dict[str, Any]:
+    """Its gate is that of `starling release` without a template."""
+    if isinstance(percent, bool) or not isinstance(percent, numbers.Real) or not 0 < float(percent) < 100:
+        raise InvalidRequest("`canary` must be a percentage above 0 and below 100, such as 10")
+    steps = [{"weight": f"{round(float(percent), 4):g}%", "pause": "untilApproved"}, {"weight": "100%"}]
+    spec = {"strategy": {"canary": {"steps": steps}}, "gates": [{"errorRate": {"max": "2%"}}]}
+    return {"apiVersion": "starling/v1", "kind": "Template", "metadata": {"name": "canary"}, "spec": spec}
+
+
+def traffic_summary(name: str, route: Any) -> str:
+    split = ", ".join(f"{label} ({share * 100:g}%)" for label, share in reports.shares(route).items())
+    return f"The traffic of {name} goes to {split or 'no version'}."
