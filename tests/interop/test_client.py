@@ -201,6 +201,25 @@ class Client(unittest.TestCase):
                 for sent in (rows, rows[["a"]]):
                     np.testing.assert_allclose(cluster.predict(name, sent).output, model.predict(rows), atol=1e-9)
 
+    def test_a_push_prints_a_summary_and_no_temporary_path(self):
+        exec("function = lambda rows: rows.a * 2", notebook)  # noqa: S102
+        rows = pd.DataFrame({"a": np.arange(60.0)})
+        with contextlib.redirect_stderr(io.StringIO()) as messages:
+            version = cluster.push("plain", notebook["function"], sample=rows, monitor=True)
+        self.assertRegex(
+            messages.getvalue(), r"^warning: .*max_batch=64.*\nnote: .* inference log.*\nplain v1 is ready.*\n$"
+        )
+        self.assertRegex(version.warnings[0], "not batched.* max_batch=64 to turn")
+
+        (project := folder / "with-data/data").mkdir(parents=True)
+        (project / "people.csv").write_text("name\n")
+        (project.parent / "model.py").write_text("sample = {'a': [1.0]}\npredict = lambda inputs: inputs['a']\n")
+        with contextlib.redirect_stderr(io.StringIO()) as messages:
+            cluster.push("plain", project.parent)
+        self.assertRegex(messages.getvalue(), r"(?s)packed 2 files.*  data/: 1 file.*promote\('plain', 'v2'\)")
+        with self.assertRaisesRegex(starling.InvalidRequest, "^training-rows.jsonl: "):
+            cluster.push("plain", project.parent, monitor=pd.DataFrame({"b": rows.a, "c": rows.a}))
+
     def test_arrays_texts_and_records(self):
         texts, records = (
             pd.Series([f"{name} words" for name in NAMES], name="note"),

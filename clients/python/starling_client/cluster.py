@@ -4,7 +4,6 @@ import io
 import json
 import numbers
 import os
-import sys
 import tempfile
 import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -16,7 +15,8 @@ from urllib.parse import quote, urlencode
 from . import frames, inspection, reports
 from .alignment import NUMBERED_ROWS, ROWS_MAX, aligned
 from .binary import Binary, flags, show
-from .errors import InvalidRequest, NotFound
+from .errors import InvalidRequest, NotFound, StarlingError
+from .messages import NOTICES, PACKING, PushMessages
 from .transport import Transport, check_token, check_url
 
 if TYPE_CHECKING:
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 
     from .saving import Saved
 
-NOTICES = ("warning: ", "note: ")
 REJECTED = {"invalid": InvalidRequest, "out_of_range": InvalidRequest, "unknown": NotFound}
 
 
@@ -332,25 +331,50 @@ class Cluster:
                 reference = Path(temporary, "training-rows.jsonl")
                 saving.write_reference(table, reference, saved)
                 table = reference
-            return self._send(command, name, folder if saved else model, {"monitor": table, **options}, saved)
+            shows_all = options.get("wait") or options.get("dry_run")
+            messages = PushMessages(temporary, None if shows_all else NOTICES if saved else NOTICES + PACKING)
+            path = folder if saved else model
+            version = self._send(command, name, path, {"monitor": table, **options}, saved, messages)
+        if options.get("no_wait"):
+            show(f"{name} {version.label} is uploaded")
+        elif not shows_all:
+            self._summarize(version)
+        return version
 
     def _send(
-        self, command: list[str], name: str, path: Any, options: dict[str, Any], saved: "Saved | None"
+        self,
+        command: list[str],
+        name: str,
+        path: Any,
+        options: dict[str, Any],
+        saved: "Saved | None",
+        messages: PushMessages,
     ) -> Version:
         notes = saved.warnings if saved else []
         for note in notes:
             # Notebooks often silence the module `warnings`.
-            print(f"warning: {note}", file=sys.stderr, flush=True)
+            show(f"warning: {note}")
         try:
-            result = json.loads(self.command(*command, name, os.fspath(path), output="json", **options))
-        except InvalidRequest as error:
-            if saved and (advice := saved.advice_for(str(error))):
-                raise InvalidRequest(f"{error}\n{advice}") from None
-            raise
+            result = self._json(*command, name, os.fspath(path), on_message=messages, **options)
+        except StarlingError as error:
+            reason = messages.reworded(str(error))
+            advice = saved.advice_for(reason) if saved and isinstance(error, InvalidRequest) else ""
+            raise type(error)(f"{reason}\n{advice}".strip()) from None
         engine = result["engine"]
         if saved and saved.comparison:
             engine = f"{engine or 'ONNX Runtime'}; {saved.comparison}"
-        return Version(name, result["label"], engine, notes + result["warnings"], result["rollout"])
+        notes = notes + result["warnings"]
+        if notice := result.get("batching_notice"):
+            notes.append(messages.reworded(notice))
+        return Version(name, result["label"], engine, notes, result["rollout"])
+
+    def _summarize(self, version: Version) -> None:
+        show(f"{version.model} {version.label} is ready" + (f": {version.engine}" if version.engine else ""))
+        route = self._route(version.model)
+        if list(reports.shares(route)) != [version.label]:
+            advice = f"promote({version.model!r}, {version.label!r}) gives {version.label} all of it."
+            next_step = f"Rollout {route['owner']} is running." if route.get("owner") else advice
+            show(f"{traffic_summary(version.model, route)} {next_step}")
 
 
 def canary_template(percent: Any) -> dict[str, Any]:

@@ -6,6 +6,7 @@ import io
 import pickle
 import unittest
 import warnings
+from types import SimpleNamespace
 from unittest import mock
 
 import joblib
@@ -56,8 +57,12 @@ class Predictions(RunnerTest):
             model = self.with_table(right)
             self.assertEqual((model.description["trained_rows"], model.warnings), (256, ""))
             self.assertRaisesRegex(
-                Refused, r"differs from the training predictions in \d+ of 256", self.with_table, wrong
+                Refused, r"differs from the training predictions in \d+ of 256.*decimal comma", self.with_table, wrong
             )
+
+    def test_the_wrapper_of_a_pushed_function_is_called_a_function(self):
+        model = self.load({"model.pkl": SimpleNamespace(predict=abs), "sample.csv": ROWS}, steps=["model.pkl"])
+        self.assertIn("it contains a Python function", str(model.description))
 
     def test_a_whole_number_is_one_label_however_it_is_written(self):
         flags = (ROWS.age > 50).to_numpy()

@@ -8,6 +8,7 @@ imports none of the libraries: they are recognized by the modules of their class
 import functools
 import sys
 from collections.abc import Iterable
+from types import SimpleNamespace
 from typing import Any
 
 from ..loaded import Version
@@ -192,6 +193,9 @@ def is_within(module: str, parent: str) -> bool:
 
 
 def name_of(part: object) -> str:
+    # The client wraps a function in one.
+    if isinstance(part, SimpleNamespace):
+        return "a Python function"
     if hasattr(part, "__name__"):
         return f"the {'class' if isinstance(part, type) else 'function'} {part.__name__}"
     return f"the class {type(part).__module__}.{type(part).__name__}"

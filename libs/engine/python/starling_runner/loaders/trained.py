@@ -126,8 +126,9 @@ def compare(runs: Any, expected: Predictions, kind: str, follows_a_model: bool) 
             cures = "".join(f". {versions.cure(library, *both)}" for library, both in versions.differing.items())
             raise Misfit(
                 f"its output '{name}' differs from the training predictions in {len(wrong)} of {rows} rows, first in row "
-                f"{wrong[0] + 1}; check {earlier}that no step is missing or out of order, and that the sample has the "
-                f"rows as they were before any step{versions.writers()}{cures}"
+                f"{wrong[0] + 1}; check {earlier}that no step is missing or out of order, that no number was rounded or "
+                "written with a decimal comma, and that the sample has the rows as "
+                f"they were before any step{versions.writers()}{cures}"
             )
     if differing:
         versions.warn(
