@@ -4,7 +4,7 @@ A page's commands are the lines that begin with `$ ` in its `console` blocks. Th
 and each must exit with 0. Only these things differ from what the reader does:
 
 - No virtual environment is created or activated, and `pip install` is skipped. Instead, `python` and `python3` on the
-  PATH have the packages of the tests.
+  PATH have the packages of the tests, and the client.
 - The node listens on ports that the system gives, and `localhost:8000` and `localhost:9092` are replaced.
 - `python train.py` runs once per test process; later pages get copies of its files.
 
@@ -41,7 +41,7 @@ GENERATED = shutil.ignore_patterns("starling-data", "*.onnx", "*.parquet", "scor
 
 CONSOLE_BLOCK = re.compile(r"^```console\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 COMMAND = re.compile(r"^\$ ((?:.*\\\n)*.*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
-SHOWN_FILE = re.compile(r"^```yaml\n# (\S+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+SHOWN_FILE = re.compile(r"^```(?:yaml|python)\n# (\S+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 TIME_OR_DIGEST = re.compile(r"\d{4}-\d\d-\d\dT[\d:.]+Z|\b[0-9a-f]{8,}\b")
 NUMBER = re.compile(r"(?<![\w=.])-?\d+(?:[.,:]\d+)*(?:e-?\d+)?(?: ?(?:[µum]?s|min|m|h)\b)?")
 
@@ -120,7 +120,7 @@ class PageTest(unittest.TestCase):
         programs.mkdir()
         (programs / "starling").symlink_to(BINARY.resolve())
         # A node hides PYTHONPATH from models, so the interpreter must find its packages itself, as a virtual one does.
-        packages = os.pathsep.join(os.path.abspath(folder) for folder in sys.path)
+        packages = os.pathsep.join(os.path.abspath(folder) for folder in [*sys.path, ROOT / "clients/python"])
         interpreter = shlex.join(["env", f"PYTHONPATH={packages}", sys.executable])
         for python in (programs / "python", programs / "python3"):
             python.write_text(f'#!/bin/sh\nexec {interpreter} "$@"\n')

@@ -28,13 +28,13 @@ class Notebook(unittest.TestCase):
         variables = {"PYTHONPATH": os.pathsep.join(packages), "PATH": os.pathsep.join([home, os.environ["PATH"]])}
         variables |= {"STARLING_SERVER": node.grpc, "IPYTHONDIR": home, "JUPYTER_RUNTIME_DIR": home}
         notebook = nbformat.read(FOLDER / "churn.ipynb", as_version=4)
-        notebook.cells.append(nbformat.v4.new_code_cell("import json; print(json.dumps(report))"))
+        notebook.cells.append(nbformat.v4.new_code_cell("print(report.to_json())"))
         with mock.patch.dict(os.environ, variables):
             nbclient.execute(notebook, cwd=str(FOLDER), timeout=300)
-        versions = json.loads(notebook.cells[-1].outputs[0].text)["versions"]
-        auc = {it["version"]: next(one["value"] for one in it["metrics"] if one["name"] == "auc") for it in versions}
-        self.assertEqual(sum(it["labeled"] for it in versions), 3000)
-        self.assertGreater(auc["v2"], auc["v1"])
+        report = json.loads(notebook.cells[-1].outputs[0].text)
+        self.assertEqual(sum(report["labeled"].values()), 3000)
+        self.assertGreater(report["auc"]["v2"], report["auc"]["v1"])
+        self.assertRegex(node.run("get", "routes"), "v1 +100%")
         self.assertIn("v2", node.run("get", "driftreferences"))
 
 
