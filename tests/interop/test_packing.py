@@ -83,7 +83,11 @@ class Packing(unittest.TestCase):
         self.assertEqual((careful.stderr, digest(careful)), (plain.stderr, digest(plain)))
 
     def test_a_rule_that_cannot_be_followed_is_refused(self):
-        for rules, reason in [("*.py", "the model needs model.py"), ("\na\\", "line 2"), ("a[", "line 1")]:
+        for rules, reason in [
+            ("*.py", "the model needs model.py"),
+            ("\na\\", "line 2"),
+            ("a[", ".starlingignore has an error: line 1"),
+        ]:
             self.write(".starlingignore", rules)
             done = node.attempt("model", "push", "refused", self.folder)
             self.assertNotEqual(done.returncode, 0)

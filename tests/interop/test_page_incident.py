@@ -148,7 +148,13 @@ class Incident(unittest.TestCase):
         page = self.visit("models/price")
         page.locator("th").get_by_role("link", name="v1", exact=True).first.click()
         expect(page.locator("h1")).to_have_text("v1")
-        for row in ("Traffic 100%", "Source an upload", "Engine Python", "<i>x FP64 [any]", "y FP64 [any]"):
+        for row in (
+            "Traffic 100%",
+            "Source an upload",
+            "Engine Python",
+            "<i>x number (FP64) [any]",
+            "y number (FP64) [any]",
+        ):
             expect(page.get_by_role("row", name=row)).to_be_visible()
         expect(page.get_by_role("row", name="Packages")).to_contain_text("numpy")
         expect(section("Nodes").get_by_role("row")).to_have_text(f"Node {node.node_id()}loaded")

@@ -1,6 +1,9 @@
 """The pages on model quality and drift in a real browser, with a real inference log and labels."""
 
 import json
+import os
+import subprocess
+import sys
 import tempfile
 import unittest
 from datetime import UTC, datetime, timedelta
@@ -8,10 +11,12 @@ from pathlib import Path
 
 import looks
 import onnx_file
+from dated_log import backdate
 from playwright.sync_api import expect
 from quality_picture import Churn
+from sum_model import sum_of
 
-from node import Node
+from node import HANG_SECONDS, ROOT, Node, eventually
 
 MARKUP = '<b>&"</b><script>broken = true</script>'
 
@@ -29,6 +34,9 @@ def setUpModule():
     node.run("route", "set", "churn", "v2=100")
     churn.send(1500, has_bug=True)
     churn.write_labels()
+    # A plot needs two periods.
+    now = datetime.now(UTC)
+    backdate(node, "churn", [now - timedelta(days=10)] * 450 + [now] * 1950)
 
 
 class ReportPagesTest(unittest.TestCase):
@@ -53,13 +61,13 @@ class ReportPagesTest(unittest.TestCase):
         page.get_by_role("link", name="Model quality").click()
         expect(page.get_by_role("heading", name="Over time")).to_be_visible()
         expect(page.locator("main")).to_contain_text("0 too early, 0 too late")
-        plot = page.get_by_role("img", name="AUC over time")
+        plot = page.get_by_role("img", name="AUC over time:")
         self.assertRegex(plot.get_attribute("aria-label"), r"v1 from 0\.\d+ to 0\.\d+, v2 from 0\.\d+")
         expect(plot.locator("line.event").first).to_contain_text("v2=100%")
 
         page.get_by_role("link", name="Log loss").click()
         worst = page.locator("section", has_text="Worst segments").locator("tbody tr").first
-        expect(page.get_by_role("img", name="Log loss over time")).to_be_visible()
+        expect(page.get_by_role("img", name="Log loss over time:")).to_be_visible()
         expect(worst).to_contain_text(f"country = {MARKUP} worse")
         expect(worst.locator("td").first).to_have_text("v2")
 
@@ -104,6 +112,58 @@ class ReportPagesTest(unittest.TestCase):
         expect(page.locator("figure tbody tr").first).to_contain_text(MARKUP)
         expect(page.locator("figure tbody tr").first).to_contain_text("100%")
         self.assert_looks_right(page)
+
+    def test_a_monitored_model_shows_quality_drift_and_its_rollout_without_further_settings(self):
+        own = Node("--record-interval", "1s")
+        self.addCleanup(own.stop)
+        (table := churn.folder / "eta.csv").write_text(
+            "km,stops\n" + "".join(f"{row},{row % 3}\n" for row in range(200))
+        )
+        own.serve("eta", "v1", sum_of("km", "stops"), "--monitor", table)
+        rows = [{"km": row + 500, "stops": row % 3} for row in range(200)]
+        decision = own.post("/v1/models/eta:predict", rows)[1]["x-starling-decision"]
+        self.assertIn("No prediction has a label yet", own.attempt("quality", "eta").stderr)
+        labels = [
+            {"decision": decision, "row": index, "value": sum(row.values()) + 2.5} for index, row in enumerate(rows)
+        ]
+        own.post("/v1/feedback", labels)
+        self.assertNotIn("No prediction has a label yet", own.attempt("quality", "eta").stderr)
+
+        page = browser.new_page()
+        self.addCleanup(page.close)
+        eventually("drift is checked", lambda: b"has drifted" in own.ask("GET", "/ui/")[2])
+        self.assertIn("nothing is wrong", own.run("status"))
+        page.goto(f"http://{own.rest}/ui/")
+        expect(page.locator("h1")).to_contain_text("Nothing is failing, but 1 model has drifted")
+        expect(page.locator("main")).to_contain_text("the drift reference of eta v1")
+        own.serve("other", "v1", sum_of("a"))
+        token = own.run("token", "create", "other", "--role", "deployer", "--models", "other").strip()
+        self.assertIn(b"Nothing is wrong", own.ask("GET", "/ui/", headers={"Authorization": f"Bearer {token}"})[2])
+        self.assert_looks_right(page)
+        page.locator("p", has_text="Drift in").get_by_role("link", name="eta").click()
+        expect(page.get_by_role("heading", name="1 of 2 columns has drifted")).to_be_visible()
+        page.goto(f"http://{own.rest}/ui/models/eta/quality")
+        expect(page.locator("main")).to_contain_text("Plots appear once two periods have predictions")
+        expect(page.locator("tr", has_text="MAE").first).to_contain_text("2.5")
+        self.assert_looks_right(page)
+
+        (file := churn.folder / "eta.onnx").write_bytes(sum_of("stops", "km"))
+        canary = {"strategy": {"canary": {"steps": [{"weight": "10%", "pause": "1h"}, {"weight": "100%"}]}}}
+        own.apply("Template", "gated", canary | {"gates": [{"quality": {"metric": "mae", "notWorseThan": 1}}]})
+        self.assertIn("has no `quality`", own.attempt("release", "eta", file, "--template", "gated").stderr)
+        own.run("release", "eta", file)
+        page.goto(f"http://{own.rest}/ui/models/eta")
+        for text in ("Rollout eta-v2", "of the columns have drifted"):
+            expect(page.locator("div:has(> h1)")).to_contain_text(text)
+        for text in ("by a local user", "km (number)"):
+            expect(page.locator("main")).to_contain_text(text)
+        self.assertNotRegex(page.locator("main").inner_text(), "epoch|manifest")
+        self.assert_looks_right(page)
+
+        code = page.locator("pre", has_text="starling_client").text_content()
+        variables = os.environ | {"PYTHONPATH": os.pathsep.join([*sys.path, str(ROOT / "clients/python")])}
+        printed = subprocess.check_output([sys.executable, "-c", code], env=variables, text=True, timeout=HANG_SECONDS)
+        self.assertRegex(printed, r"score.*starling_version\n0 .* v[12]")
 
     def test_a_link_from_another_site_computes_nothing(self):
         for name in ("quality", "drift"):

@@ -160,6 +160,7 @@ class Destinations(unittest.TestCase):
             (f"{root}/dt={DAYS[0]}/", ["--keep", "id"], "has a column 'a'"),
             (f"{root}/", ["--keep", "id"], "partitioned by 'dt'"),
             (f"{root}/", ["--partition-by", "id"], "and keeps that"),
+            (f"{lake}/twice/", ["--partition-by", "dt,id,dt"], "column 'dt' is named twice"),
             (f"{lake}/ice/data/dt=1/", [], "Iceberg table"),
             (f"{lake}/hive/", [], "has partitions such as dt=1/"),
         ]:
