@@ -35,6 +35,8 @@ nonVoting:
   maxReplicas: 10
   # For hpa, in percent of the CPU request.
   targetCPUUtilization: 70
+  # The Deployment's strategy. By default, nodes with GPUs stop one at a time if minReplicas is 2 or more.
+  strategy: {}
   nodeSelector: {}
   tolerations: []
   affinity: {}

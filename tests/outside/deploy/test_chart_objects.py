@@ -45,6 +45,26 @@ class ChartObjectsTest(unittest.TestCase):
                     for version in ("1.27", "1.37") if one["kind"] not in CUSTOM_RESOURCES else ():
                         kubernetes_validate.validate(one, version, strict=True)
 
+    def test_an_upgrade_frees_one_gpu_at_a_time_but_not_the_only_one(self):
+        gpus = lambda count: {"resources": {"limits": {"nvidia.com/gpu": count}}}
+        rolling = {"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": 1}}
+        for shared, pool, strategy, has_budget in [
+            ({}, {}, None, False),
+            ({"resources": None}, {"strategy": None}, None, False),
+            ({"voters": gpus(1)}, {}, None, False),
+            (gpus(1), gpus(0), None, False),
+            (gpus(1), {"strategy": None}, rolling, True),
+            ({}, gpus("1"), rolling, True),
+            (gpus(1), {"minReplicas": 1}, None, True),
+            (gpus(1), {"strategy": {"type": "Recreate"}}, {"type": "Recreate"}, True),
+        ]:
+            with self.subTest(shared=shared, pool=pool):
+                objects = render(shared | {"nonVoting": {"minReplicas": 2} | pool})
+                deployment = the(objects, "Deployment")["spec"]
+                budgets = [one["spec"] for one in of_kind(objects, "PodDisruptionBudget")]
+                self.assertEqual(deployment.get("strategy"), strategy)
+                self.assertEqual({"maxUnavailable": 1, "selector": deployment["selector"]} in budgets, has_budget)
+
     def test_wrong_values_are_refused_by_name(self):
         for values, named in [
             ({"voters": {"replicas": 1}}, "replicas"),

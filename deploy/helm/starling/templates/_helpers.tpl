@@ -1,3 +1,8 @@
+{{/* The resources of a pod, as JSON. Takes a list of the root context and the values of its pool. */}}
+{{- define "starling.resources" -}}
+{{- mergeOverwrite (deepCopy ((first .).Values.resources | default dict)) ((last .).resources | default dict) | toJson -}}
+{{- end }}
+
 {{/* Names and labels. */}}
 
 {{/* Short enough for the suffixes: Kubernetes cannot create the pods of a StatefulSet with over 52 characters. */}}

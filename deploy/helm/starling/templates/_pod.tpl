@@ -100,7 +100,7 @@ spec:
         periodSeconds: 2
         timeoutSeconds: 2
       securityContext: {{ toJson .Values.securityContext }}
-      resources: {{ mergeOverwrite (deepCopy (.Values.resources | default dict)) ($pool.resources | default dict) | toJson }}
+      resources: {{ include "starling.resources" (list . $pool) }}
       volumeMounts:
         - { name: data, mountPath: /data }
         {{- include "starling.mounts" . | nindent 8 }}
