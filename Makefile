@@ -251,13 +251,18 @@ test-outside: test-outside-setup test-deploy ## Test with real third-party progr
 test-outside-setup: build test-setup packages-outside packages-feast packages-openapi packages-gpu-wheel packages-pandas3 \
     packages-triton packages-airflow packages-notebook packages-keras $(OTELCOL) $(ACTIONLINT) $(REDIS) $(PGVECTOR)/bin/postgres
 
+DEVICE := $(if $(TENSORRT),tensorrt,cuda):0
+ON_GPU := $(filter-out cpu,$(DEVICE))
+GPU_ENVIRONMENT := DEVICE=$(DEVICE) STARLING_BIN=$(CURDIR)/target/release/starling \
+    PYTHONPATH=$(if $(ON_GPU),$(CACHE)/gpu:)$(CACHE)/interop:tests/interop:tests/gpu \
+    $(if $(ON_GPU),ORT_DYLIB_PATH=$(CACHE)/gpu/onnxruntime/capi/libonnxruntime.so.$(ONNXRUNTIME_VERSION))
+
 .PHONY: test-gpu
-test-gpu: ## Test on this machine's first NVIDIA GPU; fails if there is none. TENSORRT=1 tests TensorRT, which must be installed
-	nvidia-smi --list-gpus
-	$(MAKE) build packages-interop packages-gpu
-	PYTHONPATH=$(CACHE)/interop:tests/interop STARLING_BIN=$(CURDIR)/target/debug/starling \
-	    ORT_DYLIB_PATH=$(CACHE)/gpu/onnxruntime/capi/libonnxruntime.so.$(ONNXRUNTIME_VERSION) \
-	    DEVICE=$(if $(TENSORRT),tensorrt,cuda):0 python3 -m unittest discover --start-directory tests/gpu
+test-gpu: ## Test and measure this machine's first NVIDIA GPU. TENSORRT=1 uses TensorRT, which must be installed, and DEVICE=cpu no GPU
+	$(if $(ON_GPU),nvidia-smi --list-gpus)
+	$(MAKE) release packages-interop $(if $(ON_GPU),packages-gpu)
+	$(GPU_ENVIRONMENT) python3 -m unittest discover --start-directory tests/gpu
+	$(GPU_ENVIRONMENT) python3 bench/gpu/measure.py
 
 .PHONY: test-deploy
 test-deploy: build packages-kubernetes $(HELM) $(COMPOSE) $(KUBERNETES)/bin/kube-apiserver ## Build and run the images, and check the Helm chart with a Kubernetes API server, and the Compose file (needs root, buildah and debootstrap)
