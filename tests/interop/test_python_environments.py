@@ -18,6 +18,7 @@ from unittest import mock
 import cloudpickle
 import numpy as np
 import runner_package  # noqa: F401 - it extends the path
+from chain_cases import graph
 from package_index import EDITABLE, Index, write_wheel
 from sklearn.tree import DecisionTreeClassifier
 from starling_runner.environments import (
@@ -414,6 +415,18 @@ class Lists(Case):
         for name in "listed", "unlisted":
             wait_until_loaded(second, name, 2)
             self.assert_eventual_answer(second, name, 4)
+
+    def test_the_pickles_among_steps_get_the_environment_of_their_version(self):
+        code = "class Model:\n    def predict(self, rows): return rows[:, 0] * 3\n"
+        # A pickle of `rules.Model()`.
+        model = written({"model.pkl": b"\x80\x02crules\nModel\n)\x81.", "requirements.txt": "rules\nlibraries\n"})
+        # The new environment borrows the libraries of the tests, which the index does not have.
+        write_wheel(model / "wheels", "libraries", "1.0", str(Path(np.__file__).parents[1]), suffix="pth")
+        write_wheel(model / "wheels", "rules", "1.0", code)
+        graph(model / "net.onnx", "(double[n] input) => (double[n] y) {y = Neg(input)}")
+        installing.serve("chained", "v1", model, "--steps", "net.onnx,model.pkl")
+        self.assert_answer(installing, "chained", -12)
+        self.assertIn("rules==1.0", installing.run("describe", "version", "chained", "v1"))
 
     def test_an_environment_outlasts_an_update_and_a_move_of_python_without_an_index(self):
         index.publish("lasting", "1.0")

@@ -2,12 +2,15 @@
 
 import csv
 import os
+import shutil
 import subprocess
 import tempfile
 import unittest
 from pathlib import Path
 from unittest import mock
 
+import xgboost
+from chain_cases import EMBEDDER, network
 from locked import ADDRESS, LockedNode
 from node import BINARY, FETCHED_RUNTIME, HANG_SECONDS, MODELS, Node
 
@@ -127,6 +130,26 @@ class Rights(unittest.TestCase):
         # So it takes no right to push code.
         code, _, remarks = starling(here.grpc, "model", "push", "both", both, user=SOMEBODY)
         self.assertEqual((code, "model.py is not used, because model.onnx" in remarks), (0, True), remarks)
+
+    def test_steps_are_code_if_python_loads_any_of_them(self):
+        steps = folder / "steps"
+        shutil.copytree(EMBEDDER, steps / "embedder")
+        network(steps / "head.onnx", 3, 1)
+        xgboost.XGBRegressor(n_estimators=1).fit([[0], [1]], [0, 1]).save_model(steps / "booster.json")
+        for code in ("model.py", "embedder/model.py"):
+            (steps / code).write_text(f"open({str(folder / 'ran')!r}, 'w')")
+        (folder / "texts.csv").write_text("text\nlate\n")
+        push, rows = [here.grpc, "model", "push"], ["--from", "texts.csv", "--to", "-"]
+        self.assert_done(*push, "networks", steps, "--steps", "embedder,head.onnx", user=SOMEBODY)
+        self.assert_done(here.grpc, "run", "networks", *rows)
+        self.assertFalse((folder / "ran").exists())
+
+        for last in ("threshold=0.5", "booster.json"):
+            boosted = [*push, "boosted", steps, "--steps", f"embedder,head.onnx,{last}"]
+            self.assert_refused("only the node's own user may", *boosted, user=SOMEBODY)
+        self.assert_done(*boosted)
+        self.assert_refused("--trust-code lets it", here.grpc, "run", "boosted", *rows, code=2)
+        self.assert_done(here.grpc, "run", "boosted", *rows, "--trust-code")
 
     def test_a_memory_limit_is_for_python_models(self):
         onnx = MODELS / "digits-v1.onnx"

@@ -3,12 +3,16 @@
 import json
 import os
 import subprocess
+import tempfile
 import unittest
+from pathlib import Path
 from unittest import mock
 
 import boto3
+import xgboost
 
 import onnx_file
+from chain_cases import EMBEDDER, network
 from node import BINARY, HANG_SECONDS, ROOT, Node
 from ports import free_port
 from recorded_server import JSON, RecordedServer, recorded
@@ -104,6 +108,44 @@ class Sources(unittest.TestCase):
         code, stderr = self.refusal("hf:me/code")
         self.assertEqual(code, 2, stderr)
         self.assertIn("--trust-code lets it", stderr)
+
+    def publish(self, folder):
+        """Serves a folder as the repository `me/mine` of Hugging Face."""
+        files = {str(file.relative_to(folder)): file.read_bytes() for file in folder.rglob("*") if file.is_file()}
+        revision = json.dumps({"sha": "0123456789", "siblings": [{"rfilename": name} for name in files]}).encode()
+        answers = {f"/api/models/me/mine/revision/{name}": (200, JSON, revision) for name in ("main", "0123456789")}
+        tree = [{"type": "file", "oid": "abcdef0123", "size": len(data), "path": name} for name, data in files.items()]
+        answers["/api/models/me/mine/tree/0123456789"] = (200, JSON, json.dumps(tree).encode())
+        answers |= {f"/me/mine/resolve/0123456789/{name}": (200, BYTES, data) for name, data in files.items()}
+        server = RecordedServer(answers)
+        self.addCleanup(server.stop)
+        self.environment(HF_ENDPOINT=server.url)
+
+    def test_a_public_embedder_is_a_step_and_the_same_steps_are_the_same_version(self):
+        self.publish(EMBEDDER)
+        folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        steps = ["hf:me/mine", network(folder / "head.onnx", 3, 1)]
+        self.assertIn("is ready: steps mine: ", self.node.run("model", "push", "intent", *steps))
+        self.node.run("release", "intent", *steps)
+        self.assertEqual(len(self.versions("intent")), 1)
+        (folder / "texts.csv").write_text("text\nlate\n")
+        rows = ["--from", folder / "texts.csv", "--to", "-"]
+        self.assertEqual(self.node.run("run", *steps, *rows), self.node.run("run", "intent", *rows))
+
+    def test_a_public_booster_needs_trust_only_among_steps(self):
+        folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        net = network(folder / "net.onnx", 2, 1)
+        xgboost.XGBRegressor(n_estimators=1).fit([[0], [1]], [0, 1]).save_model(folder / "booster.json")
+        (folder / "starling.json").write_text(json.dumps({"steps": ["net.onnx", "booster.json"]}))
+        self.publish(folder)
+        self.push("alone", "hf:me/mine/booster.json")
+        self.environment(STARLING_PYTHON_ENV="PYTHONPATH")
+        node = Node()
+        self.addCleanup(node.stop)
+        for name, arguments in {"step": [net, "hf:me/mine/booster.json"], "folder": ["hf:me/mine"]}.items():
+            with self.subTest(name):
+                self.assertIn("--trust-code lets it", node.attempt("model", "push", name, *arguments).stderr)
+                self.assertIn("is ready: steps", node.run("model", "push", name, *arguments, "--trust-code"))
 
     def test_a_repository_without_a_model_is_named_as_the_user_did(self):
         revision = json.dumps({"sha": "0123456789", "siblings": [{"rfilename": "model.safetensors"}]}).encode()

@@ -22,6 +22,7 @@ OUTSIDE_LIMIT_SECONDS = 3600
 SAMPLED = {
     "test_native": [],
     "test_native_kinds": [],
+    "test_chains": ["preprocessors_before"],
     "test_classes": ["follows_its_class"],
     "test_client": ["usual_dtypes"],
     "test_contacts": ["thousands_are_declared", "tried_by_a_command"],
