@@ -29,6 +29,7 @@ import onnx
 import pandas as pd
 import pyarrow as pa
 import warm_python
+from chain_cases import network, through
 from native_cases import MIXED, NAMES, NUMBER
 from sampling import sampled
 from sklearn.compose import make_column_transformer
@@ -39,7 +40,7 @@ from sklearn.linear_model import LogisticRegression, Ridge
 from sklearn.metrics import recall_score, roc_auc_score
 from sklearn.model_selection import GridSearchCV, train_test_split
 from sklearn.pipeline import make_pipeline
-from sklearn.preprocessing import OneHotEncoder
+from sklearn.preprocessing import OneHotEncoder, StandardScaler
 from sum_model import sum_of
 
 from node import BINARY, ROOT, Node, eventually
@@ -644,6 +645,24 @@ class Graphs(unittest.TestCase):
         self.assertEqual(cluster.predict("embeds", {"user": 2, "item": 1}).output[0], [7, 6])
         with self.assertRaisesRegex(starling.InvalidRequest, "no negative values in 'user', 'item'$"):
             cluster.predict("embeds", {"user": 2, "item": -1})
+
+
+class Steps(unittest.TestCase):
+    def test_a_list_has_paths_or_transformers_before_an_onnx_file(self):
+        files = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        features = COLUMNS.transform(ROWS)
+        scaler = StandardScaler().fit(features)
+        net = network(files / "net.onnx", features.shape[1], 64, data_file="weights.bin")
+        (files / "columns.pkl").write_bytes(pickle.dumps(COLUMNS))
+        for name, steps, expected in [
+            ("of-objects", [COLUMNS, scaler, str(net)], scaler.transform(features)),
+            ("of-paths", [files / "columns.pkl", net], features),
+        ]:
+            version = cluster.push(name, steps, sample=ROWS)
+            self.assertEqual((version.engine[:5], version.warnings), ("steps", []))
+            np.testing.assert_allclose(cluster.predict(name, ROWS).y.tolist(), through(net, expected), atol=1e-6)
+        for steps in [], [net, PIPELINE], [PIPELINE, net], [COLUMNS, files / "columns.pkl"], [COLUMNS, scaler]:
+            self.assertRaisesRegex(starling.InvalidRequest, "a list must", cluster.push, "refused", steps, sample=ROWS)
 
 
 if __name__ == "__main__":

@@ -21,6 +21,7 @@ import polars as pl
 import torch
 import warm_python
 from sklearn.compose import make_column_transformer
+from sklearn.impute import SimpleImputer
 from sklearn.linear_model import LogisticRegression
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import FunctionTransformer, OneHotEncoder, StandardScaler
@@ -189,10 +190,18 @@ class InPython(NetworkTest):
         encoder = make_column_transformer((StandardScaler(), ["a"]), (OneHotEncoder(), ["plan"])).fit(rows)
         net = mlp().eval()
         classes = np.array(["<=5", "some", "many"])
-        self.push([encoder, net], rows, classes=classes)
         scores = net(torch.tensor(encoder.transform(rows), dtype=torch.float32))
-        self.assertEqual(self.predict(rows).label.tolist(), classes[scores.argmax(1)].tolist())
-        self.assert_refused("no label", self.predict, rows.assign(a=np.nan))
+        for engine in "python", None:
+            version = self.push([encoder, net], rows, classes=classes, engine=engine)
+            self.assertEqual(version.engine.startswith("steps"), engine is None)
+            self.assertEqual(self.predict(rows).label.tolist(), classes[scores.argmax(1)].tolist())
+            self.assert_refused("no label", self.predict, rows.assign(a=np.nan))
+
+    def test_the_whole_list_runs_in_python_after_a_failed_export(self):
+        rows = matrix(30).numpy()
+        scaler = StandardScaler().fit(rows)
+        self.assertIn("runs in Python", str(self.push([scaler, Branches()], rows).warnings))
+        self.assert_close(self.predict(rows).output, scaler.transform(rows) * 2)
 
     def test_a_module_that_takes_no_tensors_is_a_function(self):
         version = self.push(Net(lambda _, texts: [len(text) for text in texts]), ["a", "bb"])
@@ -338,6 +347,34 @@ class Converted(NetworkTest):
                     self.assertEqual("equal to PyTorch" in version.engine, engine != "python")
                     found = self.predict(rows, version=version.label).filter(regex="^(?!starling)")
                     pd.testing.assert_frame_equal(found, expected, atol=1e-4)
+                    node.run("rollout", "abort", version.rollout)
+                    node.run("route", "set", self.name, f"{version.label}=100")
+
+    def test_transformers_and_a_network_are_steps_that_a_release_can_replace_by_python_and_back(self):
+        table = pd.DataFrame(matrix(60).numpy(), columns=list("dcba")).astype({"c": int, "b": float})
+        table.loc[1, "b"] = np.nan
+        columns = make_column_transformer((SimpleImputer(), list("abcd")))
+        for first, rows in [
+            (SimpleImputer(), table),
+            (SimpleImputer(), matrix(60).numpy()),
+            (columns, table.assign(pin=731942)),
+        ]:
+            with self.subTest(first=type(first).__name__, rows=type(rows).__name__):
+                scaler, net = StandardScaler(), mlp().eval()
+                expected = net(torch.tensor(scaler.fit_transform(first.fit_transform(rows)), dtype=torch.float32))
+                version = self.push([first, scaler, net], rows, monitor=True)
+                self.assertRegex(version.engine, "^steps model.pkl: .* network.onnx: .*equal to PyTorch")
+                self.assertEqual(version.warnings, [])
+                node.run("model", "pull", self.name, "--to", folder / self.name)
+                packed = (folder / self.name).read_bytes()
+                found = [text in packed for text in (b"golden/row-0", b"torch==", b"[731942]")]
+                self.assertEqual(found, [True, False, False])
+                # In Python, the list would also require the column that it drops.
+                rows = table if first is columns else rows
+                for settings in {"engine": "python"}, {"again": True}:
+                    version = cluster.release(self.name, [first, scaler, net], sample=rows, **settings)
+                    self.assertEqual(version.engine.startswith("steps"), "again" in settings)
+                    self.assert_close(self.predict(rows, version=version.label).output, expected)
                     node.run("rollout", "abort", version.rollout)
                     node.run("route", "set", self.name, f"{version.label}=100")
 

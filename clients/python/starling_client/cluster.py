@@ -305,19 +305,21 @@ class Cluster:
         options: dict[str, Any],
     ) -> Version:
         from . import saving
+        from .chains import is_path
 
-        is_path = lambda given: isinstance(given, (str, os.PathLike))
-        if sample is None and (monitor is True or not is_path(model)):
+        paths = model if type(model) is list and model else [model]
+        has_object = not all(map(is_path, paths))
+        if sample is None and (monitor is True or has_object):
             raise InvalidRequest("an object, and `monitor=True`, need `sample`: rows like those of the training")
         with tempfile.TemporaryDirectory(prefix="starling-") as temporary:
             folder, table = Path(temporary, "model"), sample if monitor is True else monitor
             folder.mkdir()
             saved = None
-            if type(model) is list or inspection.is_network(model):
+            if has_object and (type(model) is list or inspection.is_network(model)):
                 from . import networks
 
                 saved = networks.save(model, sample, folder, requirements, code, options)
-            elif not is_path(model):
+            elif has_object:
                 saved = saving.save(model, sample, folder, requirements, code)
             elif requirements is not None or code is not None:
                 raise InvalidRequest(
@@ -333,8 +335,8 @@ class Cluster:
                 table = reference
             shows_all = options.get("wait") or options.get("dry_run")
             messages = PushMessages(temporary, None if shows_all else NOTICES if saved else NOTICES + PACKING)
-            path = folder if saved else model
-            version = self._send(command, name, path, {"monitor": table, **options}, saved, messages)
+            paths = [folder] if saved else paths
+            version = self._send(command, name, paths, {"monitor": table, **options}, saved, messages)
         if options.get("no_wait"):
             show(f"{name} {version.label} is uploaded")
         elif not shows_all:
@@ -345,7 +347,7 @@ class Cluster:
         self,
         command: list[str],
         name: str,
-        path: Any,
+        paths: list[Any],
         options: dict[str, Any],
         saved: "Saved | None",
         messages: PushMessages,
@@ -355,7 +357,7 @@ class Cluster:
             # Notebooks often silence the module `warnings`.
             show(f"warning: {note}")
         try:
-            result = self._json(*command, name, os.fspath(path), on_message=messages, **options)
+            result = self._json(*command, name, *map(os.fspath, paths), on_message=messages, **options)
         except StarlingError as error:
             reason = messages.reworded(str(error))
             advice = saved.advice_for(reason) if saved and isinstance(error, InvalidRequest) else ""

@@ -32,8 +32,6 @@ class NotConverted(Exception):
 
 def convert(call: NetworkCall, rows: NetworkRows, folder: Path) -> str:
     """Writes the model's folder, and returns a description of what was compared."""
-    if rows.transforms:
-        raise NotConverted("a list of steps cannot be exported")
     if INPUT in rows.columns:
         raise NotConverted(f"a column has the name '{INPUT}', which its graph needs for the matrix of all columns")
     export, package = (export_keras, "tf2onnx") if call.library == "Keras" else (export_pytorch, "onnxscript")
@@ -52,7 +50,7 @@ def convert(call: NetworkCall, rows: NetworkRows, folder: Path) -> str:
         with quiet():
             exported = export(call, tensors, [graphs.exported_input(index) for index in range(len(tensors))])
             stage = "the check of its graph"
-            graph_check.write(exported, call.run, rows.inputs, columns, call.classes, folder)
+            graph_check.write(exported, call.run, rows.inputs, columns, call.classes, folder, rows.before_steps())
     except graph_check.Mismatch as error:
         raise NotConverted(str(error)) from None
     except Exception as error:

@@ -52,8 +52,17 @@ class Probe:
         return any((numpy.isnan(values) & ~numpy.isnan(found[name])).any() for name, values in self.expected.items())
 
 
-def write(exported: Any, library: Run, inputs: Arrays, columns: dict[str, Any], classes: Arrays, folder: Path) -> None:
-    """Writes nothing unless the graph passes. `columns` has the type of each column of a matrix by its name."""
+def write(
+    exported: Any,
+    library: Run,
+    inputs: Arrays,
+    columns: dict[str, Any],
+    classes: Arrays,
+    folder: Path,
+    before_steps: Arrays | None = None,
+) -> None:
+    """Writes nothing unless the graph passes. `columns` has the type of each column of a matrix by its name.
+    `before_steps` replaces the inputs in the golden samples, of which there are none if it is empty."""
     outputs = library(inputs)
     margins = {name: margin_of(values) for name, values in outputs.items()}
     probes = [probe for name in inputs for probe in probes_of(library, inputs, name)]
@@ -79,8 +88,9 @@ def write(exported: Any, library: Run, inputs: Arrays, columns: dict[str, Any], 
     (folder / "model.onnx").write_bytes(graph.model.SerializeToString())
     if columns and requests is inputs:
         saving.add_options(folder, {"columns": list(columns)})
+    requests = requests if before_steps is None else before_steps
     # Each golden sample has one row, because a version may refuse larger requests.
-    for single in singles:
+    for single in singles if requests else []:
         file = folder / "golden" / f"row-{single[0]}.json"
         write_golden(take(requests, single), library(take(inputs, single)), GOLDEN_FACTOR * max(margins.values()), file)
 

@@ -7,9 +7,9 @@ from typing import Any
 
 import numpy
 
-from . import adapters, frames, saving
+from . import adapters, frames, saving, unused_columns
 from .errors import InvalidRequest, explained
-from .network_call import INPUT, NetworkCall, inputs_of, take
+from .network_call import INPUT, Arrays, NetworkCall, inputs_of, take
 
 VALUES_MAX = 500_000
 ENCODE = "Encode strings, categories and dates as numbers, or push the encoder too, as in `[encoder, net]`"
@@ -19,6 +19,7 @@ class NetworkRows:
     def __init__(self, sample: Any, steps: list[Any]) -> None:
         if others := [type(step).__name__ for step in steps if not hasattr(step, "transform")]:
             raise InvalidRequest(f"the step {others[0]} has no `transform`; wrap a function in a FunctionTransformer")
+        self.steps = steps
         self.transforms = [step.transform for step in steps]
         if steps and saving.needs_adapter(steps[0], sample):
             self.transforms.insert(0, adapters.restorer(sample))
@@ -49,11 +50,23 @@ class NetworkRows:
         return [f"The network gives NaN for {gives_nan.sum()} of {len(gives_nan)} rows of the sample."]
 
     def widen(self, dtypes: dict[str, str]) -> None:
-        """Named inputs are FP64, unless the network takes them as integers or booleans."""
-        if self.is_keyed or self.columns:
+        """Named inputs and the results of steps are FP64, unless the network takes them as integers or booleans."""
+        if self.is_keyed or self.columns or self.steps:
             for name, dtype in dtypes.items():
                 wide = "float64" if "float" in dtype else "bool" if dtype == "bool" else "int64"
                 self.inputs[name] = self.inputs[name].astype(wide)
+
+    def before_steps(self) -> Arrays | None:
+        """The inputs of the first step. None if there are no steps, and empty unless all inputs are numbers."""
+        if not self.steps:
+            return None
+        if frames.is_frame(self.sample):
+            used = self.sample.drop(columns=unused_columns.find(self.steps[0], self.sample))
+            inputs = {str(label): values for label, values in used.items()}
+        else:
+            inputs = {INPUT: self.sample} if isinstance(self.sample, numpy.ndarray) and self.sample.ndim > 1 else {}
+        are_numbers = all(isinstance(one.dtype, numpy.dtype) and one.dtype.kind in "biuf" for one in inputs.values())
+        return {name: numpy.asarray(values) for name, values in inputs.items()} if are_numbers else {}
 
     def as_function(self, call: NetworkCall) -> tuple[Any, Any]:
         """The function and the sample of a version in Python. The function is pickled without this module."""

@@ -5,7 +5,9 @@ import copy
 import itertools
 import pickle
 import re
-from collections.abc import Callable, Mapping
+import shutil
+import tempfile
+from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -13,7 +15,7 @@ from typing import Any
 import cloudpickle
 import numpy
 
-from . import exporters, frames, network_call, saving
+from . import chains, exporters, frames, network_call, saving
 from .errors import InvalidRequest, explained
 from .inspection import is_a, is_network
 from .network_call import LABEL, Arrays, KerasCall, NetworkCall, Program, nan_rows, row_count, take
@@ -32,22 +34,19 @@ CHECK_SAMPLE = (
 
 
 def save(model: Any, sample: Any, folder: Path, requirements: Any, code: Any, options: dict[str, Any]) -> Saved:
-    """`model` is a network, or a list that ends with one. Removes the keywords from `options` that are not flags here."""
+    """`model` is a network, or a list of steps. Removes the keywords from `options` that are not flags here."""
     *steps, net = model if isinstance(model, list) and model else [model]
-    if not is_network(net):
-        raise InvalidRequest(
-            "a list must have transformers and then a network; join other steps, and models with a method such as "
-            "`predict`, by scikit-learn's `make_pipeline`, or push a function of the rows"
-        )
+    save_object = partial(saving.save, folder=folder, requirements=requirements, code=code)
+    if not is_network(net) or steps and any(chains.is_embedder(step) or chains.is_path(step) for step in model):
+        return chains.save(model, sample, folder, save_object)
     engine = options.pop("engine", None)
     if engine not in (None, "python", "onnxruntime"):
         raise InvalidRequest(f'`engine` is {engine!r}, and must be "onnxruntime" or "python"')
     classes = listed_classes(options.get("classes"))
     if classes:
         del options["classes"]
-    save_object = partial(saving.save, folder=folder, requirements=requirements, code=code)
     saved = save_network(net, steps, sample, folder, engine, classes, save_object)
-    if saved.comparison and (requirements is not None or code is not None):
+    if saved.comparison and not steps and (requirements is not None or code is not None):
         saved.warnings.append('An ONNX graph does not use `requirements` and `code`; they apply with engine="python".')
     return saved
 
@@ -59,7 +58,7 @@ def save_network(
     folder: Path,
     engine: str | None,
     classes: list[Any],
-    save_object: Callable[[Any, Any], Saved],
+    save_object: chains.SaveObject,
 ) -> Saved:
     needs_tensors = steps or classes or engine == "onnxruntime" or isinstance(sample, Mapping)
     is_keras = is_a(net, "keras", "Model")
@@ -84,16 +83,16 @@ def save_network(
     rows.widen(call.dtypes)
     if classes:
         call.classes = {class_output(call, classes): classes}
-    comparison = ""
+    converted = None
     if engine == "onnxruntime" or engine is None and not is_keras:
         try:
-            comparison = exporters.convert(call, rows, folder)
+            converted = save_converted(call, rows, folder, save_object)
         except exporters.NotConverted as error:
             if engine:
                 raise InvalidRequest(f'the network is not converted, because {error}; pass engine="python"') from error
             notes.append(f"The network runs in Python, and needs {call.library} on the nodes, because {error}.")
-    if comparison:
-        saved = Saved([], comparison=comparison)
+    if converted:
+        saved = converted
     else:
         if is_a(net, "torch", "GraphModule"):
             call.net = program_of(call, rows.inputs)
@@ -102,6 +101,23 @@ def save_network(
         saving.add_options(folder, {"classes": call.classes})
     saved.warnings += notes
     saved.input_name = None if steps else next(iter(rows.inputs))
+    return saved
+
+
+def save_converted(call: NetworkCall, rows: NetworkRows, folder: Path, save_object: chains.SaveObject) -> Saved:
+    if not rows.steps:
+        return Saved([], comparison=exporters.convert(call, rows, folder))
+    if rows.is_keyed or isinstance(rows.sample, dict):
+        raise exporters.NotConverted("its transformers take or give a dict")
+    if len(rows.transforms) > len(rows.steps) or not chains.can_join(rows.steps, rows.sample):
+        raise exporters.NotConverted("its transformers do not work as one pipeline on the types of pandas or numpy")
+    with tempfile.TemporaryDirectory() as temporary:
+        exported = Path(temporary)
+        comparison = exporters.convert(call, rows, exported)
+        saved = chains.save_before_file(rows.steps, exported / "model.onnx", rows.sample, folder, save_object)
+        if (exported / "golden").exists():
+            shutil.copytree(exported / "golden", folder / "golden", dirs_exist_ok=True)
+    saved.comparison = comparison
     return saved
 
 

@@ -59,6 +59,7 @@ class Saved:
     comparison: str = ""
     # The columns of the sample that the model never reads, and that a request may leave out.
     unused: Sequence[Any] = ()
+    pickle_name: str = PICKLE
 
     def advice_for(self, refusal: str) -> str:
         if "this model runs only in" in refusal:
@@ -129,7 +130,12 @@ def is_data(value: Any) -> bool:
 
 
 def save(
-    model: Any, sample: Any, folder: Path, requirements: Iterable[str] | None, code: Iterable[Any] | None
+    model: Any,
+    sample: Any,
+    folder: Path,
+    requirements: Iterable[str] | None,
+    code: Iterable[Any] | None,
+    has_predictions: bool = True,
 ) -> Saved:
     if is_state_dict(model):
         raise InvalidRequest(
@@ -159,12 +165,13 @@ def save(
         if any(frames.library_of(values) == "polars" for values in answers.values()):
             model = adapters.with_methods(model, lambda one: adapters.converting(one, lambda rows: rows))
             write_pickle(model, folder / PICKLE, title)
-        write_predictions(frames.plain(answers), plain_answers(model, rows), folder / "sample-predictions.jsonl")
+        if has_predictions:
+            write_predictions(frames.plain(answers), plain_answers(model, rows), folder / "sample-predictions.jsonl")
     found = needs_of(folder / PICKLE, rows)
     releases, own_places, named = follow(found["places"], found["imported"])
     warn_of_changed_settings(found["settings"], own_places)
     files = ProjectFiles(found, own_places, code)
-    add_files(files, folder)
+    pickle_name = add_files(files, folder)
     if requirements is None:
         pins = sorted({f"{one.name}=={one.version}" for one in releases}, key=str.lower)
         requirements = [*pins, *(name for name in FOR_LOADING if name not in named)]
@@ -172,7 +179,8 @@ def save(
     (folder / ".python-version").write_text("{}.{}\n".format(*sys.version_info))
     # A node cannot see through an adapter, so it requires all columns.
     optional = unused_columns.find(model, table)
-    return Saved([note for note in (*notes, files.listing(), files.advice()) if note], files.advice(), unused=optional)
+    notes = [note for note in (*notes, files.listing(), files.advice()) if note]
+    return Saved(notes, files.advice(), unused=optional, pickle_name=pickle_name)
 
 
 def needs_adapter(model: Any, sample: Any) -> bool:
@@ -202,7 +210,8 @@ def write_pickle(model: Any, path: Path, title: str) -> None:
         Saver(file).dump(model)
 
 
-def add_files(files: ProjectFiles, folder: Path) -> None:
+def add_files(files: ProjectFiles, folder: Path) -> str:
+    """Returns the name that the pickle has then."""
     for name in (*WRITTEN, *RESERVED):
         if file := files.sent.get(Path(name)):
             raise InvalidRequest(f"Starling uses the name {name} itself; rename {file}, or leave it out of `code=`")
@@ -214,14 +223,18 @@ def add_files(files: ProjectFiles, folder: Path) -> None:
     if files.data() or Path("model.py") in files.sent:
         # Otherwise one of those files could be taken for the model.
         add_options(folder, {"steps": [pickle_name]})
+    return pickle_name
 
 
 def add_options(folder: Path, options: dict[str, Any]) -> None:
     """The options of a file that `code=` has named have priority."""
+    (folder / OPTIONS).write_text(json.dumps(options | read_options(folder)))
+
+
+def read_options(folder: Path) -> dict[str, Any]:
     file = folder / OPTIONS
     with explained(f"reading {OPTIONS} failed", "It must hold a JSON object"):
-        merged = options | (json.loads(file.read_text("utf-8-sig")) if file.exists() else {})
-    file.write_text(json.dumps(merged))
+        return {**json.loads(file.read_text("utf-8-sig"))} if file.exists() else {}
 
 
 def warn_of_changed_settings(fresh: dict[str, dict[str, str]], own_places: list[Path]) -> None:
