@@ -34,6 +34,12 @@ bench-texts: release packages-interop packages-tokenizers ## Measure text embedd
 	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=$(CACHE)/interop:$(CACHE)/tokenizers:tests/interop \
 	    python3 bench/tables/texts.py target/release/starling $(if $(filter-out 0,$(QUICK)),--quick)
 
+.PHONY: bench-steps
+bench-steps: release packages-interop packages-outside ## Measure an embedder with a classifier, and a preprocessor with a network, beside a model.py
+	export STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=$(CACHE)/interop:$(CACHE)/outside:tests/interop; \
+	    python3 bench/trees/chain.py $(if $(filter-out 0,$(QUICK)),--quick) && \
+	    python3 bench/tables/text_chain.py $(if $(filter-out 0,$(QUICK)),--quick)
+
 .PHONY: bench-page
 bench-page: release packages-interop $(CHROMIUM) ## Measure the web UI with 1,000 models in Chromium, and the load that its users put on a node
 	CHROMIUM=$(CHROMIUM) PYTHONPATH=$(CACHE)/interop:tests/interop \

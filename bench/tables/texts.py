@@ -35,14 +35,18 @@ def make_texts(tokenizer, count):
 
 
 def seconds_served(node, model, texts):
-    """Each client sends its next text after the answer."""
-    left = iter(texts)
+    bodies = [{"model": model, "input": text, "encoding_format": "base64"} for text in texts]
+    return seconds_of_requests(node, "/v1/embeddings", bodies)
+
+
+def seconds_of_requests(node, path, bodies):
+    """Each client sends its next request after the answer."""
+    left = iter(bodies)
 
     def ask(_):
         connection = http.client.HTTPConnection(node.rest, timeout=60)
-        for text in left:
-            asked = {"model": model, "input": text, "encoding_format": "base64"}
-            connection.request("POST", "/v1/embeddings", json.dumps(asked))
+        for body in left:
+            connection.request("POST", path, json.dumps(body))
             answer = connection.getresponse()
             said = answer.read()
             if answer.status != 200:
