@@ -487,7 +487,7 @@ impl LocalModel {
         };
         session.fill(requests);
         let ran = session.run(&self.stop);
-        let has_raised = ran.is_err() && session.has_process() && session.loss().is_none();
+        let has_raised = ran.is_err() && session.has_ended_in_process() && session.loss().is_none();
         let has_several_rows = requests.iter().map(|request| request.rows).sum::<usize>() > 1;
         let is_replaced = self.sessions.give_back(session);
         Some(match ran {

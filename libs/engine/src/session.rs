@@ -654,6 +654,12 @@ impl ModelSession {
         self.process().is_some()
     }
 
+    /// Whether the last run has ended in Python, and not in another part of a chain.
+    pub(crate) fn has_ended_in_process(&self) -> bool {
+        let latest = if let Engine::Chain(chain) = &self.engine { &chain.latest().session } else { self };
+        latest.has_process()
+    }
+
     /// Whether it is the process of a saved model without the user's code, which keeps nothing between calls.
     pub fn is_stateless_process(&self) -> bool {
         self.process().is_some_and(|session| session.description.is_stateless)

@@ -36,6 +36,8 @@ pub(crate) struct ChainSession {
     pub scores: Vec<&'static str>,
     /// Empty unless the next run has a single request.
     request_id: String,
+    /// The index of the part that has run last, which after a failure is the one that failed.
+    latest: usize,
 }
 
 pub(crate) struct OpenPart {
@@ -52,6 +54,10 @@ impl ChainSession {
 
     pub(crate) fn last(&self) -> &OpenPart {
         &self.parts[self.parts.len() - 1]
+    }
+
+    pub(crate) fn latest(&self) -> &OpenPart {
+        &self.parts[self.latest]
     }
 
     pub(crate) fn pickles(&self) -> Option<&ModelSession> {
@@ -76,6 +82,7 @@ impl ChainSession {
             file_bytes: self.file_bytes,
             scores: Vec::new(),
             request_id: String::new(),
+            latest: 0,
         })
     }
 
@@ -125,11 +132,13 @@ impl ChainSession {
     /// Blocking.
     pub(crate) fn run(&mut self, stop: &RunStop) -> Result<RunOutput, RunError> {
         let last = self.parts.len() - 1;
+        self.latest = 0;
         let OpenPart { part, session, .. } = &mut self.parts[0];
         let mut output =
             session.run(stop).map_err(|error| error.map_reason(|reason| in_step(part, reason)))?;
         let began = output.began;
         for (index, open) in self.parts.iter_mut().enumerate().skip(1) {
+            self.latest = index;
             let scores = if index == last { self.scores.clone() } else { Vec::new() };
             let result = open.run_after(&output, &self.request_id, scores, stop);
             output = result.map_err(|error| error.map_reason(|reason| in_step(&open.part, reason)))?;

@@ -55,6 +55,7 @@ impl ChainSession {
                 .sum(),
             scores: Vec::new(),
             request_id: String::new(),
+            latest: 0,
         };
         let count = parts.len();
         for (index, part) in parts.into_iter().enumerate() {

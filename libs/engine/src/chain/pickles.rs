@@ -65,7 +65,8 @@ pub(super) fn sample(
 }
 
 fn users_rows(chain: &ChainSession, folder: &Path) -> Result<CheckedRequest, LoadError> {
-    let sample = Sample::read(folder)?
+    let sample = Sample::read(folder)
+        .or_else(|error| Sample::read_unnamed(folder).map(Some).ok_or(error))?
         .ok_or_else(|| "training predictions need their rows; add --sample".to_owned())?;
     let columns = describe(&sample.inputs);
     let first = chain.first();

@@ -107,6 +107,17 @@ impl Sample {
         }))
     }
 
+    /// Reads a `sample.json` whose rows have no names, such as a matrix or a list of texts, as one column. Blocking.
+    pub(crate) fn read_unnamed(folder: &Path) -> Option<Self> {
+        let file = std::fs::read(folder.join(JSON_SAMPLE)).ok()?;
+        let rows = python_json::from_slice::<Vec<Value>>(&file).ok()?;
+        Some(Self {
+            inputs: vec![input_of("input", &rows).ok()?],
+            columns: vec![rows],
+            written_rows: Vec::new(),
+        })
+    }
+
     /// Keeps the columns for these inputs, with their types. The sample only decides whether a single value is in a list.
     pub(super) fn for_inputs(mut self, wanted: &[TensorSpec]) -> Result<Self, String> {
         let column = |spec: &TensorSpec| {
