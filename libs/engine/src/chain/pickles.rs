@@ -11,6 +11,7 @@ use super::link::{self, LinkError};
 use super::opening::describe;
 use crate::bundle::ChainPart;
 use crate::remote::Sample;
+use crate::run_error::RunError;
 use crate::tensor::check::CheckedRequest;
 use crate::{LoadError, prediction_tables};
 
@@ -44,7 +45,11 @@ pub(super) fn sample(
         output = earlier.try_rows(Some(rows));
     }
     let with_advice = |text| format!("{text}; --sample must have rows that the steps accept");
-    let output = output.map_err(|error| LoadError::Code(error.into_reason().map(with_advice)))?;
+    let output = output.map_err(|error| match error {
+        // Other rows would not help a GPU that has failed.
+        RunError::Failed(reason) => LoadError::Code(reason),
+        refused => LoadError::Code(refused.into_reason().map(with_advice)),
+    })?;
     let to_matrix = || {
         let [index] = link::offered(&earlier.declared.outputs, earlier.last().part.output.as_deref())?[..]
         else {
