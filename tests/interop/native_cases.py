@@ -47,6 +47,9 @@ FURTHER_SCORES = ("decision_function", "score_samples")
 
 
 def outputs_of(model, rows):
+    if not hasattr(model, "predict"):
+        matrix = model.transform(rows)
+        return {"output": np.asarray(matrix.toarray() if hasattr(matrix, "toarray") else matrix, float)}
     if not hasattr(model, "predict_proba"):
         return {"output": model.predict(rows)}
     labels, shares = model.predict(rows), model.predict_proba(rows)
@@ -150,16 +153,17 @@ class NativeTest(python_matrix.WarmNode):
         for name in (native, python):
             self.node.run("model", "delete", name)
 
-    def assert_equals_library(self, model, table, must_compile=True, compares_python=True):
+    def assert_equals_library(self, model, table, must_compile=True, compares_python=True, may_warn=()):
         """Both engines must answer and refuse as the library does for the original table, also with odd values. The
-        sample has the table's types. Returns whether the model was compiled."""
+        sample has the table's types. `may_warn` has parts of expected warnings. Returns whether the model was compiled."""
         folder = self.saved(model)
         table.head().to_parquet(folder / "sample.parquet")
         said = self.node.attempt("model", "push", folder.name, folder)
         said = " ".join((said.stdout + said.stderr).split())
         is_compiled = "is ready: native engine (equal to" in said
         self.assertTrue(is_compiled or not must_compile and "is ready" in said, said)
-        self.assertEqual(said.count("warning"), said.count("rounding may decide a tie"), said)
+        for warning in said.split("warning")[1:]:
+            self.assertTrue(any(part in warning for part in ("rounding may decide a tie", *may_warn)), said)
         names = [folder.name]
         if is_compiled and compares_python:
             names.append(f"{folder.name}-python")
@@ -211,6 +215,9 @@ class NativeTest(python_matrix.WarmNode):
             values, wanted = np.asarray(found[name]), np.asarray(wanted)
             self.assertEqual(values.shape, wanted.shape, name)
             if wanted.dtype.kind == "f":
+                if values.dtype == object:
+                    # JSON has null for NaN and for infinities.
+                    values, wanted = values.astype(float), np.where(np.isinf(wanted), np.nan, wanted)
                 scale = np.where(np.isfinite(wanted), np.maximum(1, abs(wanted)), 1)
                 np.testing.assert_allclose(values / scale, wanted / scale, rtol=0, atol=1e-6, err_msg=name)
             else:

@@ -35,6 +35,10 @@ def fitted(last):
     return pipeline.make_pipeline(columns, last).fit(ROWS, TARGET)
 
 
+def plan_format(file):
+    return file.read_bytes().partition(b"STARPLAN")[2][0]
+
+
 class CompiledFiles(NativeTest):
     libraries = ("sklearn",)
 
@@ -90,6 +94,14 @@ class CompiledFiles(NativeTest):
         self.assertEqual(set(scored["factors_scale"]), {"logOdds"})
         values = scored.filter(regex=r"^factor_\d+_value$|^factors_(base|others)$").astype(float).sum(axis=1)
         np.testing.assert_allclose(values, self.model.decision_function(ROWS[:20]), atol=1e-5)
+
+    def test_a_preprocessor_compiles_without_an_estimator(self):
+        joblib.dump(self.model[:-1], self.folder / "columns.joblib")
+        done = self.starling("model", "compile", "columns.joblib", "-o", "columns.starling")
+        self.assertEqual(done.returncode, 0, done.stderr)
+        self.push("columns", self.folder / "columns.starling")
+        self.assert_close(self.answer("columns", ROWS), outputs_of(self.model[:-1], ROWS))
+        self.assertEqual([plan_format(file) for file in (self.compiled, self.folder / "columns.starling")], [1, 3])
 
     def test_a_model_that_does_not_compile_writes_no_file_and_says_why(self):
         joblib.dump(

@@ -155,7 +155,10 @@ class Inputs(python_wrappers.WrapperTest):
 
     def test_a_transformer_gives_its_columns(self):
         model = encoded(last=decomposition.PCA(2)).fit(ROWS)
-        assert_same(self.scored(save(model, self.folder / "pca"), TABLE), {"output": model.transform(ROWS)})
+        folder = save(model, self.folder / "pca")
+        for options in ("{}", '{"engine": "python"}'):
+            (folder / "starling.json").write_text(options)
+            assert_same(self.scored(folder, TABLE), {"output": model.transform(ROWS)})
 
     def test_further_scores_are_given_only_on_request(self):
         model = encoded(last=ensemble.IsolationForest(n_estimators=5, random_state=0)).fit(ROWS)

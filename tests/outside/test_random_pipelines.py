@@ -23,6 +23,16 @@ class Drawn(NativeTest):
                 compiled += self.assert_equals_library(model, table, must_compile=False)
         self.assertGreater(compiled, 0.8 * len(SEEDS))
 
+    def test_without_their_estimators(self):
+        compiled = 0
+        for seed in SEEDS:
+            model, table = random_pipelines.fitted(seed)
+            # A table would be one output for each column.
+            preprocessor = model[:-1].set_output(transform="default")
+            with self.subTest(seed=seed, pandas=pd.__version__, types=dict(table.dtypes)):
+                compiled += self.assert_equals_library(preprocessor, table, must_compile=False, compares_python=False)
+        self.assertGreater(compiled, 0.6 * len(SEEDS))
+
 
 class OtherPandas(unittest.TestCase):
     def test_the_same_under_pandas_3(self):

@@ -25,6 +25,7 @@ use crate::tensor::input_rules::InputRules;
 pub(crate) const COMPILED_FILES_SINCE: FeatureLevel = FeatureLevel::new(16);
 /// Feature level from which every node reads plans of format 2.
 const FORMAT_2_SINCE: FeatureLevel = FeatureLevel::new(17);
+const FORMAT_3_SINCE: FeatureLevel = FeatureLevel::new(19);
 const COMPILED: Container = Container { magic: b"STARLING", format: 1 };
 
 /// The data is the description, the sample's raw contents for each input, and then the plan.
@@ -131,7 +132,11 @@ pub(super) fn read(file: Bytes) -> Result<TreeModel, TreeError> {
         feature_names,
         sample,
         correction,
-        since: if format > 1 { FORMAT_2_SINCE } else { COMPILED_FILES_SINCE },
+        since: match format {
+            1 => COMPILED_FILES_SINCE,
+            2 => FORMAT_2_SINCE,
+            _ => FORMAT_3_SINCE,
+        },
     })
 }
 
@@ -159,14 +164,14 @@ pub(super) mod tests {
     }
 
     /// Computes `2 x + 1`, and its sample has `x = 3`.
-    fn file_with(description: &Value) -> Bytes {
+    fn file_with(description: &Value, format: u32) -> Bytes {
         let linear = json!({ "linear": { "weights": [0, 8], "bases": ["1.0"] } });
         let plan = json!({
             "library": "scikit-learn", "columns": 2, "lookups": [], "outputs": [{ "steps": [], "labels": null }],
             "members": [{ "features": [{ "source": { "number": 0 }, "ops": [] }], "predictor": linear, "steps": [] }],
         });
-        let plan = Container { magic: b"STARPLAN", format: 1 }
-            .join(plan.to_string().as_bytes(), &2_f64.to_le_bytes());
+        let plan =
+            Container { magic: b"STARPLAN", format }.join(plan.to_string().as_bytes(), &2_f64.to_le_bytes());
         let sample = [Bytes::copy_from_slice(&3_f64.to_le_bytes()), vec![0; 4].into()];
         write(
             description.to_string().as_bytes(),
@@ -177,7 +182,7 @@ pub(super) mod tests {
     }
 
     pub(crate) fn sound_file() -> Bytes {
-        file_with(&description())
+        file_with(&description(), 1)
     }
 
     fn answer(model: TreeModel) -> Option<Bytes> {
@@ -195,6 +200,15 @@ pub(super) mod tests {
             let mut changed = file.to_vec();
             changed[at] ^= 1;
             assert!(read(changed.into()).is_err() && read(file.slice(..at)).is_err(), "{at}");
+        }
+    }
+
+    #[test]
+    fn a_file_is_refused_until_all_nodes_read_the_format_of_its_plan() {
+        for (format, level) in [(1, 16), (2, 17), (3, 19)] {
+            let model = read(file_with(&description(), format)).unwrap();
+            assert!(model.check_level(FeatureLevel::new(level)).is_ok());
+            assert!(model.check_level(FeatureLevel::new(level - 1)).is_err());
         }
     }
 
@@ -219,7 +233,7 @@ pub(super) mod tests {
             for (at, value) in changes {
                 **at.get_mut(&mut leaves(&mut description)) = value;
             }
-            let _ = read(file_with(&description)).map(answer);
+            let _ = read(file_with(&description, 1)).map(answer);
         }
     }
 }

@@ -16,8 +16,8 @@ use super::text::{StoredVectorizer, Vectorizer};
 use super::{Member, Plan, Projection};
 use crate::{Ensemble, Link, TreeError, invalid, unsupported};
 
-/// `FORMAT_1` in `plan_file.py` lists the parts that need no format 2.
-const PLAN: Container = Container { magic: b"STARPLAN", format: 2 };
+/// `format_of` in `plan_file.py` knows which parts need which format.
+const PLAN: Container = Container { magic: b"STARPLAN", format: 3 };
 /// Most input columns, and most columns that projections add.
 const COLUMNS_MAX: usize = 1 << 16;
 /// Most lookups, and most blocks of features of a predictor. Each takes up to 2 KiB during a call.

@@ -79,7 +79,7 @@ fn a_lookup_of_format_2_rounds_to_float32_and_later_formats_are_refused() {
     let read = PlanFile::read(&file(2)).unwrap();
     assert_eq!(read.plan.features_of(&[Value::Number(0.0), Value::Number(0.1)])[1], 1.0);
     assert!(read.probes()[1].refuses(Value::Number(0.100_001)));
-    assert!(PlanFile::read(&file(3)).unwrap_err().to_string().contains("it has format 3"));
+    assert!(PlanFile::read(&file(4)).unwrap_err().to_string().contains("it has format 4"));
 }
 
 #[test]

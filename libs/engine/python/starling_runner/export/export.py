@@ -29,7 +29,7 @@ from . import (
     plan_file,
 )
 from .export_calibration import export_calibrated
-from .export_columns import through_steps
+from .export_columns import through_steps, transformed
 from .export_endings import ended
 from .export_inputs import Inputs
 from .export_mlflow import add_signature
@@ -40,6 +40,8 @@ from .plan_file import Exported, Output, Prevented, exact_class, other_class, pa
 # The node looks for these beside the model's folder.
 PLAN_FILE = "model.plan"
 REFERENCE_FILE = "reference-rows.json"
+# The check compares every column of a preprocessor's result, on thousands of rows.
+TRANSFORMED_COLUMNS_MAX = 2048
 SEARCHES = {f"sklearn.{name}SearchCV" for name in ("Grid", "Randomized", "HalvingGrid", "HalvingRandom")}
 
 TIES_AT_THRESHOLDS = (
@@ -116,10 +118,14 @@ def plan_of(runs: Any, kind: str) -> dict[str, Any]:
         raise Prevented(f"its input '{label}' does not reach the categories that it has learned")
     inputs = Inputs(runs, call)
     library = call.library or (kind if kind in FILE_EXPORTERS else None)
-    exported = export_estimator(call.model, Rows.of(inputs), library)
+    method = call.method if hasattr(call.model, call.method) or not hasattr(call.model, "transform") else "transform"
+    if method == "transform":
+        exported = export_preprocessor(call.model, Rows.of(inputs), runs.outputs)
+    else:
+        exported = export_estimator(call.model, Rows.of(inputs), library)
     if call.is_through_mlflow:
         add_signature(runs, inputs)
-    methods = {} if library else METHODS | {"output": call.method}
+    methods = {} if library else METHODS | {"output": method}
     outputs = exported.outputs | {
         name: exported.outputs[one] for name, one in methods.items() if one in exported.outputs
     }
@@ -142,6 +148,16 @@ def plan_of(runs: Any, kind: str) -> dict[str, Any]:
         "further_scores": further,
         **({"ignored_inputs": ignored} if ignored else {}),
     }
+
+
+def export_preprocessor(model: Any, rows: Rows, outputs: Sequence[dict[str, Any]]) -> Exported:
+    rows = transformed(model, rows)
+    width = len(rows.values)
+    if [(spec["name"], list(spec["shape"])) for spec in outputs] != [("output", [-1, width])]:
+        raise Prevented("its `transform` gives no single matrix")
+    if width > TRANSFORMED_COLUMNS_MAX:
+        raise Prevented(f"its `transform` gives more than {TRANSFORMED_COLUMNS_MAX} columns")
+    return Exported.of(export_trees.LIBRARY, rows.features(width), "features", {"transform": Output()})
 
 
 def export_estimator(model: Any, rows: Rows, library: str | None = None) -> Exported:

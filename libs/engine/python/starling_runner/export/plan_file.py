@@ -55,7 +55,7 @@ class Exported:
     outputs: dict[str, Output]
 
     @classmethod
-    def of(cls, library: str, features: list[Any], predictor: dict[str, Any], outputs: dict[str, Output]) -> "Exported":
+    def of(cls, library: str, features: list[Any], predictor: Step, outputs: dict[str, Output]) -> "Exported":
         return cls(library, [{"features": features, "predictor": predictor, "steps": []}], outputs)
 
 
@@ -117,6 +117,8 @@ def format_of(plan: dict[str, Any]) -> int:
         "output": {key for output in outputs for key in output},
         "step": {name_of(step) for one in (*members, *outputs) for step in one["steps"]},
     }
+    if "features" in used["predictor"]:
+        return 3
     return 1 if all(names <= set(FORMAT_1[kind].split()) for kind, names in used.items()) else 2
 
 

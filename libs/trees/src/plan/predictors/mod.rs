@@ -37,6 +37,7 @@ pub(super) enum StoredPredictor {
     Gaussian(StoredGaussian),
     KernelMachine(Box<StoredMachine>),
     Neighbours(Box<StoredNeighbours>),
+    Features,
 }
 
 #[derive(Debug)]
@@ -46,6 +47,10 @@ pub(super) enum Predictor {
     Gaussian(Gaussian),
     KernelMachine(Box<KernelMachine>),
     Neighbours(Box<Neighbours>),
+    /// The scores are the features themselves, for a preprocessor without an estimator.
+    Features {
+        width: usize,
+    },
 }
 
 impl Predictor {
@@ -70,6 +75,7 @@ impl Predictor {
             StoredPredictor::Neighbours(it) => {
                 (Self::Neighbours(Box::new(Neighbours::read(*it, features, data)?)), None)
             }
+            StoredPredictor::Features => (Self::Features { width: features.len() }, None),
         };
         require((1..=SCORES_MAX).contains(&predictor.width()), "a predictor has no scores, or too many")?;
         Ok((predictor, trees))
@@ -83,6 +89,7 @@ impl Predictor {
             Self::Gaussian(it) => it.width(),
             Self::KernelMachine(it) => it.width(),
             Self::Neighbours(it) => it.width(),
+            Self::Features { width } => *width,
         }
     }
 
@@ -93,6 +100,7 @@ impl Predictor {
             Self::Gaussian(it) => it.heap_bytes(),
             Self::KernelMachine(it) => it.heap_bytes(),
             Self::Neighbours(it) => it.heap_bytes(),
+            Self::Features { .. } => 0,
         }
     }
 
@@ -110,6 +118,7 @@ impl Predictor {
             Self::Gaussian(it) => it.score(features, chunk, &mut scores),
             Self::KernelMachine(it) => it.score(features, chunk, &mut scores),
             Self::Neighbours(it) => it.score(features, chunk, &mut scores),
+            Self::Features { .. } => features.for_each_dense_row(chunk, |row| scores.extend(row)),
         }?;
         Ok(scores)
     }
@@ -118,7 +127,7 @@ impl Predictor {
     pub(super) fn typical_values(&self, feature: usize, count: usize) -> Vec<f64> {
         let spread = |rows: usize| (0..rows).step_by(rows.div_ceil(count).max(1));
         match self {
-            Self::Trees(_) | Self::Linear(_) => Vec::new(),
+            Self::Trees(_) | Self::Linear(_) | Self::Features { .. } => Vec::new(),
             Self::Gaussian(it) => spread(it.typical_rows()).map(|row| it.typical(row, feature)).collect(),
             Self::KernelMachine(it) => {
                 spread(it.vectors.len()).map(|row| it.vectors.value(row, feature)).collect()
