@@ -2,8 +2,9 @@
 
 use std::ops::Range;
 
-use super::Plan;
+use super::expressions::OperandValues;
 use super::features::{Column, Refusal, Value};
+use super::{Computation, Plan};
 use crate::FeatureBytes;
 use crate::groups::Groups;
 
@@ -18,16 +19,21 @@ pub(super) struct Chunk<'a> {
     slots: Vec<u32>,
     /// For each vectorizer, the terms of each row.
     terms: Vec<Groups<Entry>>,
-    /// The columns that projections have made. They are numbered after the inputs.
-    projected: Vec<Vec<[u8; 8]>>,
+    /// The columns that have been added so far. They are numbered after the inputs.
+    added: Vec<Vec<[u8; 8]>>,
 }
 
 impl<'a> Chunk<'a> {
     pub(super) fn new(plan: &Plan, inputs: &'a [Column<'a>], rows: Range<usize>) -> Result<Self, Refusal> {
         let mut slots = Vec::with_capacity(plan.lookups.len() * rows.len());
         for lookup in &plan.lookups {
+            let Some(input) = inputs.get(lookup.column) else {
+                // `add_columns` fills these in.
+                slots.resize(slots.len() + rows.len(), 0);
+                continue;
+            };
             for row in rows.clone() {
-                slots.push(lookup.slot(inputs[lookup.column].value(row))?);
+                slots.push(lookup.slot(input.value(row))?);
             }
         }
         let terms = plan.vectorizers.iter().map(|vectorizer| {
@@ -36,14 +42,40 @@ impl<'a> Chunk<'a> {
                 _ => "",
             }))
         });
-        Ok(Self { inputs, slots, terms: terms.collect(), rows, projected: Vec::new() })
+        Ok(Self { inputs, slots, terms: terms.collect(), rows, added: Vec::new() })
     }
 
-    /// Adds columns. `values` has `width` of them for each row.
-    pub(super) fn add_columns(&mut self, values: &[f64], width: usize) {
+    /// Computes the added columns of the plan. A lookup runs as soon as its column exists.
+    pub(super) fn add_columns(&mut self, plan: &Plan) -> Result<(), Refusal> {
+        let mut buffers = OperandValues::default();
+        for added in &plan.added {
+            match &added.computation {
+                Computation::Projection(projection) => {
+                    let mut values = Vec::new();
+                    projection.linear.score(&projection.features, self, &mut values)?;
+                    self.push_columns(&values, added.columns.len());
+                }
+                Computation::Expression(expression) => {
+                    let values = expression.compute(self, &mut buffers)?;
+                    self.push_columns(values, 1);
+                }
+            }
+            for index in &added.lookups {
+                let lookup = &plan.lookups[*index];
+                let values = &self.added[lookup.column - self.inputs.len()];
+                for (slot, value) in self.slots[index * values.len()..].iter_mut().zip(values) {
+                    *slot = lookup.slot(Value::Number(f64::from_le_bytes(*value)))?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// `values` has `width` numbers for each row.
+    fn push_columns(&mut self, values: &[f64], width: usize) {
         let column =
             |first: usize| values[first..].iter().step_by(width).map(|it| it.to_le_bytes()).collect();
-        self.projected.extend((0..width).map(column));
+        self.added.extend((0..width).map(column));
     }
 
     pub(super) fn len(&self) -> usize {
@@ -55,9 +87,7 @@ impl<'a> Chunk<'a> {
         match self.inputs.get(column) {
             Some(Column::Numbers(numbers)) => Some(numbers.without_first(self.rows.start)),
             Some(Column::Texts(_)) => None,
-            None => {
-                Some(FeatureBytes::Double { values: &self.projected[column - self.inputs.len()], stride: 1 })
-            }
+            None => Some(FeatureBytes::Double { values: &self.added[column - self.inputs.len()], stride: 1 }),
         }
     }
 

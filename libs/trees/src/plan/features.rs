@@ -39,6 +39,8 @@ pub enum RefusalKind {
     UnknownCategory,
     /// A number that the integer type of its column cannot hold.
     NotInteger,
+    /// A number of which the model takes the logarithm.
+    NotPositive,
 }
 
 /// Gives each value of a column a slot: the index of its category, or the slot for gaps or for other values.

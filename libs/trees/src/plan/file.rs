@@ -6,6 +6,7 @@ use serde::Deserialize;
 
 use super::container::Container;
 use super::data::{Data, Number, Section, require};
+use super::expressions::{Expression, Operand, Operation};
 use super::features::{Block, Keys, Lookup, Source, Table, number_key};
 use super::operations::Op;
 use super::outputs::{Join, Output, Part};
@@ -13,16 +14,17 @@ use super::predictors::{Linear, Predictor, SCORES_MAX, StoredLinear, StoredPredi
 use super::sparse::Features;
 use super::steps::{self, Step};
 use super::text::{StoredVectorizer, Vectorizer};
-use super::{Member, Plan, Projection};
+use super::{Added, Computation, Member, Plan, Projection};
 use crate::{Ensemble, Link, TreeError, invalid, unsupported};
 
 /// `format_of` in `plan_file.py` knows which parts need which format.
 const PLAN: Container = Container { magic: b"STARPLAN", format: 3 };
-/// Most input columns, and most columns that projections add.
+/// Most input columns, and most added columns.
 const COLUMNS_MAX: usize = 1 << 16;
 /// Most lookups, and most blocks of features of a predictor. Each takes up to 2 KiB during a call.
 const BLOCKS_MAX: usize = 1 << 18;
 const VECTORIZERS_MAX: usize = 64;
+const EXPRESSIONS_MAX: usize = 4_096;
 
 /// A plan, with what only checks and explanations need.
 #[derive(Debug)]
@@ -42,8 +44,11 @@ struct Header {
     lookups: Vec<StoredLookup>,
     #[serde(default)]
     vectorizers: Vec<StoredVectorizer>,
+    /// The added columns of format 2.
     #[serde(default)]
     projections: Vec<StoredProjection>,
+    #[serde(default)]
+    added: Vec<StoredAdded>,
     #[serde(default)]
     checked: Vec<StoredBlock>,
     members: Vec<StoredMember>,
@@ -71,6 +76,20 @@ struct StoredLookup {
 enum StoredKeys {
     Strings(Vec<String>),
     Numbers(Vec<Number>),
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+enum StoredAdded {
+    Projection(StoredProjection),
+    Expression { operation: Operation, operands: Vec<StoredOperand> },
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum StoredOperand {
+    Constant(Number),
+    Block(StoredBlock),
 }
 
 #[derive(Deserialize)]
@@ -126,7 +145,7 @@ struct Sources<'a> {
     data: &'a Data<'a>,
     lookups: &'a [Lookup],
     vectorizers: &'a [Vectorizer],
-    /// Number of input columns, and of those that the projections so far have made.
+    /// Number of input columns, and of those that have been added so far.
     columns: usize,
 }
 
@@ -142,6 +161,7 @@ impl PlanFile {
             lookups,
             vectorizers,
             projections,
+            added,
             checked,
             members,
             outputs,
@@ -152,14 +172,14 @@ impl PlanFile {
         at_most(lookups.len(), BLOCKS_MAX, "features")?;
         at_most(vectorizers.len(), VECTORIZERS_MAX, "vectorizers")?;
         let lookups: Vec<Lookup> = lookups.into_iter().map(lookup).collect();
-        require(lookups.iter().all(|lookup| lookup.column < columns), "a lookup reads no column")?;
         let vectorizers = vectorizers.into_iter().map(|stored| Vectorizer::read(stored, &data));
         let vectorizers: Vec<Vectorizer> = vectorizers.collect::<Result<_, _>>()?;
         require(vectorizers.iter().all(|it| it.column < columns), "a vectorizer reads no column")?;
 
         let mut sources = Sources { data: &data, lookups: &lookups, vectorizers: &vectorizers, columns };
-        let projections = projections.into_iter().map(|stored| sources.projection(stored, columns));
-        let projections = projections.collect::<Result<_, _>>()?;
+        require(format >= 3 || added.is_empty(), "it has parts of a later format")?;
+        let added =
+            sources.added(projections.into_iter().map(StoredAdded::Projection).chain(added).collect())?;
         let checked = sources.features(checked)?;
         let members = members.into_iter().map(|member| sources.member(member));
         let (members, trees): (Vec<Member>, Vec<Option<Ensemble>>) = members.collect::<Result<_, _>>()?;
@@ -190,7 +210,7 @@ impl PlanFile {
             further_scores,
             lookups,
             vectorizers,
-            projections,
+            added,
             checked,
             members,
             is_side_by_side,
@@ -227,7 +247,7 @@ fn lookup(stored: StoredLookup) -> Lookup {
 impl Sources<'_> {
     fn block(&self, StoredBlock { source, ops }: StoredBlock) -> Result<Block, TreeError> {
         let read = match source {
-            StoredSource::Number(column) => (column < self.columns).then_some((column, Source::Number)),
+            StoredSource::Number(column) => Some((column, Source::Number)),
             StoredSource::Table { lookup, usual: Number(usual), others } => {
                 let mut others: Vec<(u32, f64)> =
                     others.into_iter().map(|(slot, value)| (slot, value.0)).collect();
@@ -241,6 +261,7 @@ impl Sources<'_> {
                 column.map(|column| (column, Source::Terms { vectorizer, terms }))
             }
         };
+        let read = read.filter(|(column, _)| *column < self.columns);
         let (column, source) = read.ok_or_else(|| invalid("a feature reads no column"))?;
         Ok(Block { column, source, ops })
     }
@@ -251,13 +272,43 @@ impl Sources<'_> {
         Features::new(blocks, self.lookups, self.data)
     }
 
-    fn projection(&mut self, stored: StoredProjection, inputs: usize) -> Result<Projection, TreeError> {
-        let features = self.features(stored.features)?;
-        let linear = Linear::read(&stored.linear, &features, self.data)?;
-        let columns = self.columns..self.columns + linear.width();
-        at_most(columns.end - inputs, COLUMNS_MAX, "components")?;
-        self.columns = columns.end;
-        Ok(Projection { features, linear, columns })
+    fn added(&mut self, stored: Vec<StoredAdded>) -> Result<Vec<Added>, TreeError> {
+        let expressions = stored.iter().filter(|it| matches!(it, StoredAdded::Expression { .. }));
+        at_most(expressions.count(), EXPRESSIONS_MAX, "expressions")?;
+        let inputs = self.columns;
+        let mut added = Vec::with_capacity(stored.len());
+        for stored in stored {
+            let computation = self.computation(stored)?;
+            let first = self.columns;
+            self.columns += match &computation {
+                Computation::Projection(projection) => projection.linear.width(),
+                Computation::Expression(_) => 1,
+            };
+            at_most(self.columns - inputs, COLUMNS_MAX, "components")?;
+            added.push(Added { computation, columns: first..self.columns, lookups: Vec::new() });
+        }
+        for (index, lookup) in self.lookups.iter().enumerate().filter(|(_, it)| it.column >= inputs) {
+            let source = added.partition_point(|added| added.columns.end <= lookup.column);
+            added.get_mut(source).ok_or_else(|| invalid("a lookup reads no column"))?.lookups.push(index);
+        }
+        Ok(added)
+    }
+
+    fn computation(&self, stored: StoredAdded) -> Result<Computation, TreeError> {
+        match stored {
+            StoredAdded::Projection(stored) => {
+                let features = self.features(stored.features)?;
+                let linear = Linear::read(&stored.linear, &features, self.data)?;
+                Ok(Computation::Projection(Box::new(Projection { features, linear })))
+            }
+            StoredAdded::Expression { operation, operands } => {
+                let operands = operands.into_iter().map(|operand| match operand {
+                    StoredOperand::Constant(Number(constant)) => Ok(Operand::Constant(constant)),
+                    StoredOperand::Block(block) => self.block(block).map(Operand::Block),
+                });
+                Expression::new(operation, operands.collect::<Result<_, _>>()?).map(Computation::Expression)
+            }
+        }
     }
 
     fn member(&self, stored: StoredMember) -> Result<(Member, Option<Ensemble>), TreeError> {

@@ -3,15 +3,16 @@
 //! ```text
 //! columns ─► lookups and vectorizers ─► features ─► predictor ─► steps ─► join of the members ─► steps of each output
 //!    ▲                                     │
-//!    └──────────── projections ◄───────────┘
+//!    └──── projections and expressions ◄───┘
 //! ```
 //!
-//! Each feature is made from one column, and a projection reads only earlier columns, so a plan needs no graph.
+//! Each feature is made from one column, and an added column reads only earlier columns, so a plan needs no graph.
 
 mod chunk;
 mod class_pairs;
 mod container;
 mod data;
+mod expressions;
 mod features;
 mod file;
 mod operations;
@@ -27,6 +28,7 @@ use std::ops::Range;
 
 use chunk::Chunk;
 pub use container::Container;
+use expressions::Expression;
 use features::{Block, Lookup};
 pub use features::{Column, Refusal, RefusalKind, Value};
 pub use file::PlanFile;
@@ -37,7 +39,7 @@ use sparse::Features;
 use steps::Step;
 use text::Vectorizer;
 
-use crate::heap::bytes_with;
+use crate::heap::{bytes_of, bytes_with};
 use crate::{Ensemble, Link};
 
 /// The features of this many rows stay in the cache of a core.
@@ -52,7 +54,8 @@ pub struct Plan {
     pub further_scores: BTreeMap<String, Output>,
     lookups: Vec<Lookup>,
     vectorizers: Vec<Vectorizer>,
-    projections: Vec<Projection>,
+    /// In the order in which they are computed.
+    added: Vec<Added>,
     /// Features that a step drops after it has checked their values.
     checked: Features,
     /// There is at least one. A calibrated classifier has one for each fold.
@@ -63,12 +66,25 @@ pub struct Plan {
     width: usize,
 }
 
+/// Columns that are computed together.
+#[derive(Debug)]
+struct Added {
+    computation: Computation,
+    columns: Range<usize>,
+    /// The indexes of the lookups that read them.
+    lookups: Vec<usize>,
+}
+
+#[derive(Debug)]
+enum Computation {
+    Projection(Box<Projection>),
+    Expression(Expression),
+}
+
 #[derive(Debug)]
 struct Projection {
     features: Features,
     linear: Linear,
-    /// The columns that it makes.
-    columns: Range<usize>,
 }
 
 #[derive(Debug)]
@@ -85,23 +101,48 @@ impl Plan {
     pub fn heap_bytes(&self) -> usize {
         bytes_with(&self.lookups, Lookup::heap_bytes)
             + bytes_with(&self.vectorizers, Vectorizer::heap_bytes)
-            + bytes_with(&self.projections, |projection| projection.linear.heap_bytes())
+            + bytes_with(&self.added, |added| bytes_of(&added.lookups))
+            + self.projections().map(|it| size_of::<Projection>() + it.linear.heap_bytes()).sum::<usize>()
+            + self.expressions().map(|(_, expression)| expression.heap_bytes()).sum::<usize>()
             + bytes_with(&self.members, |member| member.predictor.heap_bytes())
             + self.all_features().map(Features::heap_bytes).sum::<usize>()
     }
 
+    fn projections(&self) -> impl Iterator<Item = &Projection> {
+        self.added.iter().filter_map(|added| match &added.computation {
+            Computation::Projection(projection) => Some(&**projection),
+            Computation::Expression(_) => None,
+        })
+    }
+
+    /// Each expression, with the column that it makes.
+    fn expressions(&self) -> impl DoubleEndedIterator<Item = (usize, &Expression)> {
+        self.added.iter().filter_map(|added| match &added.computation {
+            Computation::Expression(expression) => Some((added.columns.start, expression)),
+            Computation::Projection(_) => None,
+        })
+    }
+
+    /// Number of input columns and added columns.
+    fn all_columns(&self) -> usize {
+        self.added.last().map_or(self.columns, |added| added.columns.end)
+    }
+
     fn all_features(&self) -> impl Iterator<Item = &Features> {
-        let of_projections = self.projections.iter().map(|projection| &projection.features);
+        let of_projections = self.projections().map(|projection| &projection.features);
         of_projections.chain([&self.checked]).chain(self.members.iter().map(|member| &member.features))
     }
 
     /// Whether the plan reads each column in its own kind. `is_text` has an entry for each.
     pub fn takes(&self, is_text: &[bool]) -> bool {
-        let mut numbers = self.all_features().flat_map(|it| &it.blocks).filter_map(Block::number_column);
+        let holds_text = |column: usize| is_text.get(column) == Some(&true);
+        let operands = self.expressions().flat_map(|(_, expression)| expression.blocks());
+        let mut numbers =
+            self.all_features().flat_map(|it| &it.blocks).chain(operands).filter_map(Block::number_column);
         is_text.len() == self.columns
-            && self.lookups.iter().all(|lookup| lookup.has_text_keys() == is_text[lookup.column])
+            && self.lookups.iter().all(|lookup| lookup.has_text_keys() == holds_text(lookup.column))
             && self.vectorizers.iter().all(|vectorizer| is_text[vectorizer.column])
-            && numbers.all(|column| is_text.get(column) != Some(&true))
+            && !numbers.any(holds_text)
     }
 
     /// Appends the scores of some rows, from which [`Self::output`] makes the outputs.
@@ -127,11 +168,7 @@ impl Plan {
     }
 
     fn score_chunk(&self, chunk: &mut Chunk<'_>, scores: &mut Vec<f64>) -> Result<(), Refusal> {
-        for Projection { features, linear, columns } in &self.projections {
-            let mut values = Vec::new();
-            linear.score(features, chunk, &mut values)?;
-            chunk.add_columns(&values, columns.len());
-        }
+        chunk.add_columns(self)?;
         if self.checked.len() > 0 {
             self.checked.for_each_row(chunk, |_| {})?;
         }
@@ -162,13 +199,14 @@ impl Plan {
         Ok(())
     }
 
-    /// Follows the refusal of a projected column back to an input.
+    /// Follows the refusal of an added column back to an input.
     fn of_input(&self, refusal: Refusal, chunk: &Chunk<'_>) -> Refusal {
-        let back = |column: usize, projection: &Projection| match projection.columns.contains(&column) {
-            true => projection.features.largest_column(chunk),
-            false => column,
+        let back = |column: usize, added: &Added| match &added.computation {
+            _ if !added.columns.contains(&column) => column,
+            Computation::Projection(projection) => projection.features.largest_column(chunk),
+            Computation::Expression(expression) => expression.likely_cause(refusal.kind, chunk),
         };
-        Refusal { column: self.projections.iter().rev().fold(refusal.column, back), ..refusal }
+        Refusal { column: self.added.iter().rev().fold(refusal.column, back), ..refusal }
     }
 
     /// Returns the values of one output, row by row.
@@ -176,7 +214,7 @@ impl Plan {
         output.values(scores, self.width)
     }
 
-    /// The input column of each feature of the first member. The plan must have neither texts nor projections.
+    /// The input column of each feature of the first member. The plan must have neither texts nor added columns.
     pub fn feature_columns(&self) -> Vec<usize> {
         self.members[0].features.blocks.iter().map(|block| block.column).collect()
     }
@@ -191,12 +229,12 @@ impl Plan {
 
 impl PlanFile {
     /// Returns the trees that predict this output, if it is a sum of trees, perhaps followed by a link function. Their
-    /// columns are those of [`Plan::features_of`]. A plan with texts or projections gives none.
+    /// columns are those of [`Plan::features_of`]. A plan with texts or added columns gives none.
     pub fn take_trees(&mut self, output: usize) -> Option<Ensemble> {
         let ([member], output) = (&self.plan.members[..], self.plan.outputs.get(output)?) else {
             return None;
         };
-        if !self.plan.vectorizers.is_empty() || !self.plan.projections.is_empty() || output.join.is_some() {
+        if !self.plan.vectorizers.is_empty() || !self.plan.added.is_empty() || output.join.is_some() {
             return None;
         }
         let (mut factor, mut link) = (1.0, Link::Identity);

@@ -20,6 +20,8 @@ pub(super) enum Op {
     ToSingle,
     RefuseGap,
     RefuseInfinite,
+    /// NaN passes.
+    RefuseNotPositive,
     /// 1 for a number above this one, otherwise 0.
     Above(Number),
     Abs,
@@ -33,7 +35,7 @@ pub(super) enum Op {
 
 impl Op {
     pub(super) fn is_refusal(self) -> bool {
-        matches!(self, Self::RefuseGap | Self::RefuseInfinite)
+        matches!(self, Self::RefuseGap | Self::RefuseInfinite | Self::RefuseNotPositive)
     }
 
     #[inline(always)]
@@ -56,7 +58,10 @@ impl Op {
             Self::RefuseInfinite if values.iter().any(|x| x.is_infinite()) => {
                 return Err(RefusalKind::Infinite);
             }
-            Self::RefuseGap | Self::RefuseInfinite => {}
+            Self::RefuseNotPositive if values.iter().any(|x| *x <= 0.0) => {
+                return Err(RefusalKind::NotPositive);
+            }
+            Self::RefuseGap | Self::RefuseInfinite | Self::RefuseNotPositive => {}
             Self::Above(Number(limit)) => each(values, |x| (x > limit).into()),
             Self::Abs => each(values, f64::abs),
             Self::Exp => each(values, f64::exp),

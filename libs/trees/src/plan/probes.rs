@@ -48,7 +48,7 @@ impl Probes<'_> {
 impl PlanFile {
     /// Returns the probes of each input column.
     pub fn probes(&self) -> Vec<Probes<'_>> {
-        let mut columns: Vec<Probes<'_>> = (0..self.plan.columns).map(|_| Probes::default()).collect();
+        let mut columns: Vec<Probes<'_>> = (0..self.plan.all_columns()).map(|_| Probes::default()).collect();
         for (index, lookup) in self.plan.lookups.iter().enumerate() {
             let mut keys: Vec<(&u32, Value<'_>)> = match &lookup.keys {
                 Keys::Strings(keys) => {
@@ -71,7 +71,7 @@ impl PlanFile {
             columns[vectorizer.column].words.extend(words);
             columns[vectorizer.column].characters.extend(characters);
         }
-        for projection in &self.plan.projections {
+        for projection in self.plan.projections() {
             add_features(&mut columns, &projection.features, true, |_| Vec::new(), |_| Vec::new());
         }
         add_features(&mut columns, &self.plan.checked, false, |_| Vec::new(), |_| Vec::new());
@@ -86,6 +86,7 @@ impl PlanFile {
             let is_mixed = member.predictor.is_swamped_by_huge_numbers();
             add_features(&mut columns, &member.features, is_mixed, thresholds, typical);
         }
+        columns.truncate(self.plan.columns);
         columns
     }
 }
@@ -100,8 +101,7 @@ fn add_features<'a>(
 ) {
     features.tables.iter().for_each(|tables| columns[tables.column].tables.push(tables));
     for (feature, block) in features.computed() {
-        // A projected column has no probes.
-        let Some(probes) = columns.get_mut(block.column) else { continue };
+        let probes = &mut columns[block.column];
         probes.refusing.extend(block.may_refuse().then_some(block));
         if block.number_column().is_none() {
             continue;
@@ -144,6 +144,7 @@ fn inputs_for(block: &Block, mut values: Vec<f64>) -> impl Iterator<Item = f64> 
         match op {
             Op::GapIf(Number(special)) | Op::Above(Number(special)) => values.push(*special),
             Op::Clip(Number(low), Number(high)) => values.extend([low, high]),
+            Op::RefuseNotPositive => values.push(0.0),
             _ => {}
         }
     }

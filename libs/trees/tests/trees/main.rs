@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod damaged_files;
+mod expressions;
 mod plan_parts;
 mod plans;
 mod random_forests;

@@ -15,11 +15,13 @@ from ..serving.wire import MISSING_TEXT
 from .plan_file import Prevented, Step, name_of
 
 KINDS = {"bytes": "bytes", "json": "JSON", "datetime": "dates", "date": "dates", "duration": "durations"}
-REFUSALS = ("refuse_gap", "refuse_infinite")
+REFUSALS = ("refuse_gap", "refuse_infinite", "refuse_not_positive")
+# As in libs/trees/src/plan/file.rs.
+EXPRESSIONS_MAX = 4096
 # Operations that turn no finite number into an infinite one, unless it is huge.
 BOUNDED = {"fill", "gap_if", "is_gap", "add", "multiply", "divide", "clip", "to_single", "refuse_infinite"}
 
-# A tensor for some of the input columns, by their places. All have one length.
+# A tensor for some of the columns, by their places. All have one length.
 Varied = dict[int, Any]
 
 
@@ -38,7 +40,7 @@ class Vectorizer:
 class Value:
     """A column on its way from the request to the predictor."""
 
-    # The place of the column that it is made from. The columns that projections make follow the inputs.
+    # The place of the column that it is made from. The added columns follow the inputs.
     column: int
     # The number for each slot of a lookup; None if it is the column itself, or a term.
     table: dict[str, Any] | None = None
@@ -59,6 +61,18 @@ class Value:
         return Value(self.column, self.table, self.ops + ops, *others)
 
 
+@dataclass(frozen=True)
+class AddedColumn:
+    """A column that a projection or an expression makes."""
+
+    # Its type in Python. The engine holds it as float64.
+    dtype: Any
+    # One of the input columns that it is made from, for messages.
+    input: int
+    # Whether the engine may round it otherwise than the library.
+    is_projected: bool
+
+
 class Inputs:
     """The input columns of a model, and the parts of the plan that read them."""
 
@@ -67,7 +81,10 @@ class Inputs:
         self.lookups: list[dict[str, Any]] = []
         self.lookup_places: dict[str, int] = {}
         self.vectorizers: dict[Vectorizer, int] = {}
-        self.projections: list[dict[str, Any]] = []
+        # Projections and expressions as the plan has them, in the order in which they are computed.
+        self.added: list[dict[str, Any]] = []
+        self.added_columns: dict[int, AddedColumn] = {}
+        self.expression_columns: dict[str, int] = {}
         # Values that a step has checked and then dropped.
         self.checked: list[Value] = []
         # For the user, if the export succeeds.
@@ -96,6 +113,8 @@ class Inputs:
         return [Value(place, ops=("to_single",) if self.is_single(place) else ()) for place in order]
 
     def feature(self, column: int) -> Feature:
+        if column in self.added_columns:
+            return Feature(None)
         feature: Feature = self.call.features.get(self.columns[column].label if self.columns else column, Feature(None))
         return feature
 
@@ -106,12 +125,16 @@ class Inputs:
         return self.feature(column).is_narrow and not self.is_text(column)
 
     def dtype(self, column: int) -> Any:
-        return self.first_row[column].dtype
+        return (self.added_columns.get(column) or self.first_row[column]).dtype
+
+    def input_of(self, column: int) -> int:
+        return self.added_columns[column].input if column in self.added_columns else column
 
     def is_text(self, column: int) -> bool:
         return bool(self.dtype(column).kind not in "biuf")
 
     def name(self, column: int) -> str:
+        column = self.input_of(column)
         return f"input '{self.columns[column].label}'" if self.columns else f"column {column + 1}"
 
     def categories(self, column: int) -> Any:
@@ -120,8 +143,11 @@ class Inputs:
         return feature.categories if self.columns and feature.is_categorical else None
 
     def is_computed(self, value: Value) -> bool:
-        """Whether it comes from a vectorizer or a projection."""
-        return bool(value.term) or value.column >= len(self.first_row)
+        """Whether it comes from a vectorizer, a projection or an expression."""
+        return bool(value.term) or value.column in self.added_columns
+
+    def is_projected(self, value: Value) -> bool:
+        return value.column in self.added_columns and self.added_columns[value.column].is_projected
 
     def given(self, columns: Sequence[int], varied: Varied) -> Any:
         """These columns as the model gets them. Those that are not varied repeat the sample."""
@@ -137,6 +163,16 @@ class Inputs:
         flags = [column.label for column in chosen if column.stored == numpy.dtype(bool)]
         return preparation(features, flags)(Table(chosen).build(tensors))
 
+    def cells(self, column: int, varied: Varied) -> Any:
+        """A varied column as a step gets it. Booleans with a missing value are objects."""
+        if column not in self.added_columns:
+            return self.given([column], varied).iloc[:, 0]
+        tensor = varied[column]
+        if self.dtype(column).kind != "b":
+            return tensor
+        flags = tensor.astype(bool)
+        return numpy.where(numpy.isnan(tensor), numpy.nan, flags.astype(object)) if numpy.isnan(tensor).any() else flags
+
     def add(self, lookup: dict[str, Any]) -> int:
         if self.is_single(lookup["column"]):
             lookup = lookup | {"is_single": True}
@@ -145,11 +181,35 @@ class Inputs:
             self.lookups.append(lookup)
         return place
 
-    def project(self, features: list[dict[str, Any]], weights: Any, bases: Sequence[float]) -> list[Value]:
-        """Returns a value for each row of `weights`."""
-        first = len(self.first_row) + sum(len(one["linear"]["bases"]) for one in self.projections)
-        self.projections.append({"features": features, "linear": {"weights": weights.astype("f8"), "bases": bases}})
-        return [Value(first + place) for place in range(len(bases))]
+    def add_column(self, added: AddedColumn) -> int:
+        column = len(self.first_row) + len(self.added_columns)
+        self.added_columns[column] = added
+        return column
+
+    def project(self, values: Sequence[Value], weights: Any, bases: Sequence[float], *ops: Step) -> list[Value]:
+        """Returns a value for each row of `weights`. `ops` are applied to the given values first."""
+        linear = {"weights": weights.astype("f8"), "bases": bases}
+        self.added.append({"projection": {"features": self.blocks(values, ops), "linear": linear}})
+        added = AddedColumn(numpy.dtype("f8"), self.input_of(values[0].column), is_projected=True)
+        return [Value(self.add_column(added)) for _ in bases]
+
+    def compute(self, operation: Step, *operands: Value | float, dtype: Any = "f8") -> Value:
+        """Adds an expression, unless the plan has an equal one. `dtype` describes the result, and rounds nothing."""
+        values = [operand for operand in operands if isinstance(operand, Value)]
+        if any(value.term for value in values):
+            raise Prevented("it computes with the terms of a text")
+        stored = [
+            {"block": self.blocks([one])[0]} if isinstance(one, Value) else {"constant": float(one)} for one in operands
+        ]
+        key = repr((operation, stored, numpy.dtype(dtype)))
+        if key not in self.expression_columns:
+            if len(self.expression_columns) == EXPRESSIONS_MAX:
+                raise Prevented(f"it computes more than {EXPRESSIONS_MAX} columns")
+            self.added.append({"expression": {"operation": operation, "operands": stored}})
+            source = self.input_of(values[0].column) if values else 0
+            is_projected = name_of(operation) != "bin" and any(map(self.is_projected, values))
+            self.expression_columns[key] = self.add_column(AddedColumn(numpy.dtype(dtype), source, is_projected))
+        return Value(self.expression_columns[key])
 
     def drop(self, value: Value) -> None:
         """Keeps the refusals of the steps that have read a value, which no feature is made from."""
@@ -187,7 +247,10 @@ class Inputs:
         ignored = [column for column in range(len(self.first_row)) if self.is_text(column) and column not in read]
         accepts_all = {"keys": {"strings": []}, "gap": 0, "unknown": 0, "refuses_infinite": False}
         vectorizers = [vectorizer.stored for vectorizer in self.vectorizers]
-        optional = {"vectorizers": vectorizers, "projections": self.projections, "checked": checked}
+        # Earlier releases can read a list of projections.
+        is_format_3 = bool(self.expression_columns)
+        added = {"added": self.added} if is_format_3 else {"projections": [one["projection"] for one in self.added]}
+        optional = {"vectorizers": vectorizers, **added, "checked": checked}
         return {
             "columns": len(self.first_row),
             "lookups": self.lookups + [{"column": column, **accepts_all} for column in ignored],

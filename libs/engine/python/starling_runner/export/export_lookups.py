@@ -170,9 +170,11 @@ def entries_of(matrix: Any) -> list[tuple[int, int, float]]:
 
 
 def kind_of(inputs: Inputs, encoding: Encoding) -> Hashable:
-    """Columns of one kind refuse the same unusual values. One that was encoded before is a kind of its own."""
+    """Columns of one kind refuse the same unusual values. One that was encoded or computed is a kind of its own."""
     value, feature = encoding.value, inputs.feature(encoding.value.column)
-    if value.table or inputs.columns and inputs.columns[value.column].dtype is not None or feature.is_categorical:
+    if value.table or inputs.is_computed(value):
+        return value.column
+    if inputs.columns and inputs.columns[value.column].dtype is not None or feature.is_categorical:
         return value.column
     learned = list(encoding.categories)
     gaps = {type(one) for one in learned if is_missing(one)}

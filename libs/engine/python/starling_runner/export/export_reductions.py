@@ -44,8 +44,8 @@ def projected(step: Any, rows: Rows) -> Sequence[Value]:
     components = step.components_
     rows.require_double(components)
     means = getattr(step, "mean_", numpy.zeros(components.shape[1]))
-    features = rows.features(components.shape[1], *FINITE)
-    values = rows.inputs.project(features, components, (-means @ components.T).tolist())
+    bases = (-means @ components.T).tolist()
+    values = rows.inputs.project(rows.numbers(components.shape[1]), components, bases, *FINITE)
     if not getattr(step, "whiten", False):
         return values
     scales = numpy.sqrt(step.explained_variance_).clip(numpy.finfo(step.explained_variance_.dtype).eps)

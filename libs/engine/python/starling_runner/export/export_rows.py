@@ -2,7 +2,7 @@
 
 import itertools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
@@ -27,6 +27,8 @@ class Rows:
     values: Sequence[Value]
     # Runs the steps so far. None before the first step.
     replay: Callable[[Varied], Any] | None = None
+    # The columns that the replay can vary. None stands for the inputs.
+    variable: Collection[int] | None = None
 
     @classmethod
     def of(cls, inputs: Inputs) -> "Rows":
@@ -57,10 +59,39 @@ class Rows:
     @property
     def is_projected(self) -> bool:
         """Whether some value is a sum, which the engine may round otherwise than the library."""
-        return any(self.inputs.is_computed(value) and not value.term for value in self.values)
+        return any(map(self.inputs.is_projected, self.values))
+
+    @property
+    def variable_columns(self) -> Collection[int]:
+        return range(len(self.inputs.first_row)) if self.variable is None else self.variable
+
+    def restarted(self) -> "Rows":
+        """The same rows, with a replay that can vary all of them. A number that this replay cannot vary is copied into
+        an added column, and any other such value must be an unchanged input. The new replay overwrites them."""
+        indexes = [index for index, value in enumerate(self.values) if value.column not in self.variable_columns]
+        if not indexes:
+            return self
+        if self.is_sparse:
+            raise Prevented("it gets a sparse matrix with columns that an earlier step has computed")
+        values = list(self.values)
+        for index in indexes:
+            value = values[index]
+            if self.holds_numbers(value):
+                values[index] = self.inputs.compute("copy", value, dtype=number_type(self.example, index))
+            elif value != Value(value.column):
+                raise Prevented(f"it gets a text that an earlier step has made of the {self.inputs.name(value.column)}")
+
+        def replay(varied: Varied) -> Any:
+            earlier = {column: tensor for column, tensor in varied.items() if column in self.variable_columns}
+            count = max(map(len, varied.values()), default=1)
+            given = self.given(earlier) if earlier else self.example.take([0] * count, axis=0)
+            columns = {index: values[index].column for index in indexes if values[index].column in varied}
+            return overwritten(given, {index: self.inputs.cells(column, varied) for index, column in columns.items()})
+
+        return Rows(self.inputs, values, replay, {*self.variable_columns, *(value.column for value in values)})
 
     def after(self, transform: Callable[[Any], Any], values: Sequence[Value]) -> "Rows":
-        rows = Rows(self.inputs, values, lambda varied: transform(self.given(varied)))
+        rows = Rows(self.inputs, values, lambda varied: transform(self.given(varied)), self.variable)
         if package_of(type(rows.example)) == "polars":
             raise Prevented("it gives a table of Polars")
         return rows
@@ -127,15 +158,19 @@ class Rows:
     ) -> list[list[Value]]:
         """The values that an encoder makes of some columns. `read` has the place of each, its categories, and its
         columns in the result of `encode`."""
-        encodings = [Encoding(self.values[at], self.categories(at, known), span) for at, known, span in read]
-        return export_lookups.encoded(self.inputs, encodings, lambda varied: encode(self.given(varied)))
+        categories = [self.categories(at, known) for at, known, _ in read]
+        rows = self if all(self.values[at].column in self.variable_columns for at, _, _ in read) else self.restarted()
+        encodings = [
+            Encoding(rows.values[at], keys, span) for (at, _, span), keys in zip(read, categories, strict=True)
+        ]
+        return export_lookups.encoded(self.inputs, encodings, lambda varied: encode(rows.given(varied)))
 
     def categories(self, place: int, learned: Any) -> Any:
         """The categories of the input of a column that an encoder reads."""
         value = self.values[place]
-        if self.inputs.is_computed(value):
+        if value.term or self.inputs.is_projected(value):
             raise Prevented("it encodes a column that an earlier step has computed")
-        if value.table:
+        if value.table and value.column in self.variable_columns:
             # It encodes the result of an earlier encoder, so the categories of the input are those of that one.
             earlier = (lookup["keys"] for lookup in self.inputs.lookups if lookup["column"] == value.column)
             return [key for keys in earlier for listed in keys.values() for key in listed]
@@ -150,3 +185,25 @@ Exporter = Callable[[Any, Rows], Exported]
 def dtype_of(given: Any) -> Any:
     """The type of a matrix, or the one that the columns of a table have in common."""
     return numpy.asarray(given).dtype if hasattr(given, "columns") else given.dtype
+
+
+def number_type(given: Any, index: int) -> Any:
+    """The type of the numbers in a column, which may hold them as objects."""
+    cells = getattr(given, "iloc", given)
+    dtype = numpy.asarray(cells[0, index] if given.ndim == 2 else cells[0]).dtype
+    return dtype if dtype.kind in "biuf" else numpy.dtype("f8")
+
+
+def overwritten(given: Any, columns: dict[int, Any]) -> Any:
+    """A copy of a table, a matrix or a single column, with other cells at these indexes."""
+    if hasattr(given, "iloc"):
+        given = given.reset_index(drop=True)
+        if given.ndim == 1:
+            return type(given)(columns[0], name=given.name) if columns else given
+        for index, cells in columns.items():
+            given.isetitem(index, cells.astype(object) if given.dtypes.iloc[index] == "object" else cells)
+        return given
+    matrix = given.astype(numpy.result_type(given, *{numpy.asarray(cells).dtype for cells in columns.values()}))
+    for index, cells in columns.items():
+        matrix.reshape(len(matrix), -1)[:, index] = cells
+    return matrix

@@ -17,7 +17,7 @@ from ..loaders.independence import LIBRARIES, is_sampling_pipeline, package_of
 
 MAGIC = b"STARPLAN"
 
-# The parts that earlier releases can read. They ignore unknown keys of the header, so any other part needs format 2.
+# The parts that earlier releases can read. They ignore unknown keys of the header, so any other needs a later format.
 FORMAT_1 = {
     "header": "library columns lookups members outputs ignored_inputs further_scores",
     "lookup": "column keys gap unknown refuses_infinite integers",
@@ -117,7 +117,9 @@ def format_of(plan: dict[str, Any]) -> int:
         "output": {key for output in outputs for key in output},
         "step": {name_of(step) for one in (*members, *outputs) for step in one["steps"]},
     }
-    if "features" in used["predictor"]:
+    of_parts = (block for one in (*members, *plan.get("projections", ())) for block in one["features"])
+    blocks = [*of_parts, *plan.get("checked", ())]
+    if "added" in plan or "features" in used["predictor"] or any("refuse_not_positive" in one["ops"] for one in blocks):
         return 3
     return 1 if all(names <= set(FORMAT_1[kind].split()) for kind, names in used.items()) else 2
 

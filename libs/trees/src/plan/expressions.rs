@@ -1,0 +1,164 @@
+//! Computes a column from constants and earlier columns, as numpy does in float64.
+
+use serde::Deserialize;
+
+use super::chunk::Chunk;
+use super::data::{Number, require};
+use super::features::{Block, Refusal, RefusalKind, Source};
+use crate::TreeError;
+use crate::heap::{bytes_of, bytes_with};
+
+/// A condition gives 1 or 0. As an operand, every number but zero is true, including NaN.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Operation {
+    Copy,
+    Add,
+    Subtract,
+    Multiply,
+    Divide,
+    Less,
+    LessEqual,
+    Greater,
+    GreaterEqual,
+    Equal,
+    NotEqual,
+    And,
+    Or,
+    Not,
+    /// The second operand if the first is true, and otherwise the third. Both are computed for every row.
+    Where,
+    /// Counts the edges that are at most the operand. They are sorted. NaN stays NaN.
+    Bin(Vec<Number>),
+}
+
+#[derive(Debug)]
+pub(super) enum Operand {
+    Constant(f64),
+    /// It has no terms.
+    Block(Block),
+}
+
+#[derive(Debug)]
+pub(super) struct Expression {
+    pub operation: Operation,
+    /// As many as the operation takes.
+    pub operands: Vec<Operand>,
+}
+
+/// The values of each operand, for all rows of a chunk. All expressions share these buffers.
+pub(super) type OperandValues = [Vec<f64>; 3];
+
+impl Operation {
+    fn operand_count(&self) -> usize {
+        match self {
+            Self::Copy | Self::Not | Self::Bin(_) => 1,
+            Self::Where => 3,
+            _ => 2,
+        }
+    }
+
+    /// Replaces the first operand by the result.
+    fn apply(&self, [first, second, third]: &mut OperandValues) {
+        fn combine(left: &mut [f64], right: &[f64], operation: impl Fn(f64, f64) -> f64) {
+            left.iter_mut().zip(right).for_each(|(x, y)| *x = operation(*x, *y));
+        }
+        match self {
+            Self::Copy => {}
+            Self::Add => combine(first, second, |x, y| x + y),
+            Self::Subtract => combine(first, second, |x, y| x - y),
+            Self::Multiply => combine(first, second, |x, y| x * y),
+            Self::Divide => combine(first, second, |x, y| x / y),
+            Self::Less => combine(first, second, |x, y| (x < y).into()),
+            Self::LessEqual => combine(first, second, |x, y| (x <= y).into()),
+            Self::Greater => combine(first, second, |x, y| (x > y).into()),
+            Self::GreaterEqual => combine(first, second, |x, y| (x >= y).into()),
+            Self::Equal => combine(first, second, |x, y| (x == y).into()),
+            Self::NotEqual => combine(first, second, |x, y| (x != y).into()),
+            Self::And => combine(first, second, |x, y| (x != 0.0 && y != 0.0).into()),
+            Self::Or => combine(first, second, |x, y| (x != 0.0 || y != 0.0).into()),
+            Self::Not => first.iter_mut().for_each(|x| *x = (*x == 0.0).into()),
+            Self::Where => {
+                for ((x, if_true), if_false) in first.iter_mut().zip(second).zip(third) {
+                    *x = if *x != 0.0 { *if_true } else { *if_false };
+                }
+            }
+            Self::Bin(edges) => {
+                for x in first.iter_mut().filter(|x| !x.is_nan()) {
+                    *x = edges.partition_point(|edge| edge.0 <= *x) as f64;
+                }
+            }
+        }
+    }
+}
+
+impl Operand {
+    pub(super) fn block(&self) -> Option<&Block> {
+        if let Self::Block(block) = self { Some(block) } else { None }
+    }
+}
+
+impl Expression {
+    pub(super) fn new(operation: Operation, operands: Vec<Operand>) -> Result<Self, TreeError> {
+        require(
+            operands.len() == operation.operand_count(),
+            "an expression has too few operands, or too many",
+        )?;
+        if let Operation::Bin(edges) = &operation {
+            require(edges.is_sorted_by_key(|edge| edge.0), "the edges of its bins are not sorted")?;
+        }
+        let expression = Self { operation, operands };
+        let has_terms = expression.blocks().any(|block| matches!(block.source, Source::Terms { .. }));
+        require(!has_terms, "an expression reads the terms of a text")?;
+        Ok(expression)
+    }
+
+    pub(super) fn blocks(&self) -> impl Iterator<Item = &Block> {
+        self.operands.iter().filter_map(Operand::block)
+    }
+
+    pub(super) fn heap_bytes(&self) -> usize {
+        let of_edges = if let Operation::Bin(edges) = &self.operation { bytes_of(edges) } else { 0 };
+        of_edges + bytes_with(&self.operands, |operand| operand.block().map_or(0, Block::heap_bytes))
+    }
+
+    pub(super) fn read_operands(
+        &self,
+        chunk: &Chunk<'_>,
+        buffers: &mut OperandValues,
+    ) -> Result<(), Refusal> {
+        for (operand, values) in self.operands.iter().zip(buffers) {
+            match operand {
+                Operand::Constant(constant) => {
+                    values.clear();
+                    values.resize(chunk.len(), *constant);
+                }
+                Operand::Block(block) => block.compute(chunk, values)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the value of each row.
+    pub(super) fn compute<'a>(
+        &self,
+        chunk: &Chunk<'_>,
+        buffers: &'a mut OperandValues,
+    ) -> Result<&'a [f64], Refusal> {
+        self.read_operands(chunk, buffers)?;
+        self.operation.apply(buffers);
+        Ok(&buffers[0])
+    }
+
+    /// The column that most likely caused the refusal of the result: one with a missing value if that was refused, and
+    /// otherwise the one with the largest number.
+    pub(super) fn likely_cause(&self, kind: RefusalKind, chunk: &Chunk<'_>) -> usize {
+        let rank = |block: &&Block| {
+            let mut values = Vec::new();
+            block.compute(chunk, &mut values).ok()?;
+            // Without the sign, floats have the order of their bits, and NaN comes last.
+            values.iter().filter(|x| kind == RefusalKind::Gap || !x.is_nan()).map(|x| x.abs().to_bits()).max()
+        };
+        self.blocks().max_by_key(rank).map_or(0, |block| block.column)
+    }
+}
