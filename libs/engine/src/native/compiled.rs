@@ -109,11 +109,13 @@ fn compile(python: &mut PythonSession, export: &Export, stop: &RunStop) -> Resul
         python.try_rows(&Arc::new(request), stop).is_ok()
     };
     let sample = typical.filter(is_accepted).unwrap_or(sample);
-    let drawn = test_rows::draw(&declared.inputs, &probes, is_table);
-    let TestRows { mut accepted, mut refused } = drawn.ok_or("no test rows can be made for it")?;
+    let whole_sample = python.whole_sample();
+    let drawn = test_rows::draw(&declared.inputs, &read.plan, &probes, &whole_sample, is_table);
+    let TestRows { mut accepted, covering, mut refused } = drawn.ok_or("no test rows can be made for it")?;
     let test_rows = accepted.iter().map(|request| request.rows).sum::<usize>().try_into().unwrap_or(u16::MAX);
     let drawn = accepted.len();
-    accepted.push(python.whole_sample());
+    accepted.extend(covering);
+    accepted.push(whole_sample);
     let reference = test_rows::of_reference(&declared.inputs, reference_rows);
     accepted.extend(reference.ok_or("its reference rows are damaged")?);
     let substitutes = &python.description.input_rules.absent_as;

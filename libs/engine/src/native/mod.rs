@@ -5,6 +5,7 @@ mod booster;
 mod categories;
 pub(crate) mod compiled;
 pub(crate) mod compiled_file;
+mod coverage;
 mod model;
 pub(crate) mod onnx;
 mod plan_cache;

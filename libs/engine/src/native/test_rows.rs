@@ -6,10 +6,12 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
 use serde::Deserialize;
 use starling_domain::models::{DataType, TensorSpec};
+use starling_tensors::elements::{Elements, number};
 use starling_tensors::missing::MISSING_TEXT;
 use starling_tensors::{bytes_elements, cast};
-use starling_trees::plan::{Probes, Value};
+use starling_trees::plan::{Plan, Probes, Value};
 
+use super::coverage::Coverage;
 use super::model::{encode, width};
 use super::test_texts;
 use crate::tensor::check::{CheckedInput, CheckedRequest, InputData};
@@ -21,50 +23,84 @@ const ROWS_MAX: usize = 65_536;
 const VALUES_MAX: usize = 1 << 22;
 const REQUEST_ROWS: usize = 1_024;
 const REFUSED_ROWS_MAX: usize = 64;
+/// Each column also gets so many limits of any column, in case the plan compares the wrong one.
+const SHARED_LIMITS_MAX: usize = 32;
 const UNKNOWN_TEXT: &str = "not one of the categories";
 /// 1e39 is finite only in double precision.
 const RARE_NUMBERS: [f64; 8] = [f64::INFINITY, f64::NEG_INFINITY, 1e39, -1e39, -0.0, -1.0, 0.5, 987_654.0];
 /// One in so many rows is like a row of the training, if the model has stored any.
 const TYPICAL_EVERY: usize = 8;
 
+/// A value for each input column.
+pub(super) type Row<'a> = Vec<Value<'a>>;
+
 #[derive(Default)]
 pub(super) struct TestRows {
     /// Requests that the plan accepts.
     pub accepted: Vec<CheckedRequest>,
+    /// For a plan with expressions: the rows that take each side of its comparisons, and requests of single rows.
+    pub covering: Vec<CheckedRequest>,
     /// Requests of one row with one value that the plan refuses.
     pub refused: Vec<CheckedRequest>,
 }
 
 /// The values for one column.
-struct Choices<'a> {
-    categories: Vec<Value<'a>>,
+pub(super) struct Choices<'a> {
+    pub categories: Vec<Value<'a>>,
     /// Thresholds and their neighbours. There is at least one category or such a value.
-    usual: Vec<Value<'a>>,
+    pub usual: Vec<Value<'a>>,
+    /// The limits of comparisons and bins, and their neighbours.
+    pub limits: Vec<Value<'a>>,
     /// Its value in each row that is like one of the training; `None` if a request cannot hold it.
     typical: Vec<Option<Value<'a>>>,
-    gap: Option<Value<'a>>,
-    rare: Vec<Value<'a>>,
-    refused: Vec<Value<'a>>,
+    pub gap: Option<Value<'a>>,
+    pub rare: Vec<Value<'a>>,
+    pub refused: Vec<Value<'a>>,
 }
 
 /// Returns `None` if the plan accepts no value of some column. A model that takes a table gets half of its integers
 /// and booleans as floats, with gaps and fractions.
-pub(super) fn draw(inputs: &[TensorSpec], probes: &[Probes<'_>], is_table: bool) -> Option<TestRows> {
+pub(super) fn draw(
+    inputs: &[TensorSpec],
+    plan: &Plan,
+    probes: &[Probes<'_>],
+    sample: &CheckedRequest,
+    is_table: bool,
+) -> Option<TestRows> {
     let mut random = SmallRng::seed_from_u64(0);
     let categories_max = probes.iter().map(|probes| probes.categories.len()).max().unwrap_or(0);
     let rows = categories_max.clamp(ROWS, ROWS_MAX).min(VALUES_MAX / probes.len().max(1)).div_ceil(2);
     let texts: Vec<Vec<String>> = probes.iter().map(|probes| test_texts::draw(probes, &mut random)).collect();
+    let all_limits = probes.iter().flat_map(|probes| probes.limits.iter().copied());
+    let step = all_limits.clone().count().div_ceil(SHARED_LIMITS_MAX).max(1);
+    let shared_limits: Vec<f64> = all_limits.step_by(step).collect();
     let mut drawn = TestRows::default();
+    let mut coverage = if plan.has_expressions() {
+        Some(Coverage::new(plan, &rows_of(inputs, sample, rows)?)?)
+    } else {
+        None
+    };
     for (half, as_floats) in [false, is_table].into_iter().enumerate() {
         let types = inputs.iter().flat_map(|spec| std::iter::repeat_n(spec.data_type, width(spec)));
-        let columns = types
-            .zip(probes)
-            .zip(&texts)
-            .map(|((data_type, probes), texts)| Choices::of(probes, texts, data_type, as_floats, is_table));
-        let columns: Vec<Choices<'_>> = columns.collect::<Option<_>>()?;
-        let mut row =
-            |row: usize| columns.iter().map(|it| it.draw(row, columns.len(), &mut random)).collect();
-        let table: Vec<Vec<Value<'_>>> = (half * rows..(half + 1) * rows).map(&mut row).collect();
+        let columns = types.zip(probes).zip(&texts).map(|((data_type, probes), texts)| {
+            Choices::of(probes, texts, &shared_limits, data_type, as_floats, is_table)
+        });
+        let mut columns: Vec<Choices<'_>> = columns.collect::<Option<_>>()?;
+        let numbers = half * rows..(half + 1) * rows;
+        let table: Vec<Row<'_>> = if let Some(coverage) = &mut coverage {
+            coverage.sort_values(&mut columns);
+            let table = Some(coverage.table(&columns, numbers.collect())).filter(|it| !it.is_empty())?;
+            drawn
+                .covering
+                .extend(coverage.search(&columns).chunks(REQUEST_ROWS).map(|rows| request(inputs, rows)));
+            if half == 1 {
+                drawn.covering.extend(coverage.alone(&columns).chunks(1).map(|row| request(inputs, row)));
+                drawn.refused.extend(coverage.refused.chunks(1).map(|row| request(inputs, row)));
+            }
+            table
+        } else {
+            numbers.map(|row| Choices::draw_row(&columns, row, &mut random)).collect()
+        };
         drawn.accepted.extend(table.chunks(REQUEST_ROWS).map(|rows| request(inputs, rows)));
         let of_column =
             |(column, choices): (usize, &Choices<'_>)| (0..choices.refused.len()).map(move |at| (column, at));
@@ -77,6 +113,25 @@ pub(super) fn draw(inputs: &[TensorSpec], probes: &[Probes<'_>], is_table: bool)
         }
     }
     Some(drawn)
+}
+
+/// Up to `rows_max` rows of a request. `None` unless all of its inputs have raw contents.
+fn rows_of<'a>(inputs: &[TensorSpec], request: &'a CheckedRequest, rows_max: usize) -> Option<Vec<Row<'a>>> {
+    let mut rows = vec![Vec::new(); request.rows.min(rows_max)];
+    for (spec, input) in inputs.iter().zip(&request.inputs) {
+        let InputData::Raw(raw) = &input.data else { return None };
+        let elements = Elements::of(spec.data_type, raw);
+        for index in 0..rows.len() * width(spec) {
+            let element = elements.get(index)?;
+            rows[index / width(spec)].push(match spec.data_type {
+                DataType::Bytes => {
+                    Value::Text(str::from_utf8(element).ok().filter(|_| element != MISSING_TEXT))
+                }
+                data_type => Value::Number(number(data_type, element).unwrap_or(f64::NAN)),
+            });
+        }
+    }
+    Some(rows)
 }
 
 /// A cell of the reference rows, as `write_reference_rows` in `starling_runner/export/export.py` writes it.
@@ -107,6 +162,7 @@ impl<'a> Choices<'a> {
     fn of(
         probes: &Probes<'a>,
         texts: &'a [String],
+        shared_limits: &[f64],
         data_type: DataType,
         as_floats: bool,
         is_table: bool,
@@ -124,7 +180,9 @@ impl<'a> Choices<'a> {
                 (
                     Value::Number(f64::NAN),
                     RARE_NUMBERS.into_iter().filter(is_comparable).map(Value::Number).collect(),
-                    near.map(Value::Number).collect(),
+                    near.chain(shared_limits.iter().copied().filter(is_comparable))
+                        .map(Value::Number)
+                        .collect(),
                 )
             }
         };
@@ -153,18 +211,26 @@ impl<'a> Choices<'a> {
         let ((mut gap, mut refused), (rare, refused_rare)) = (split(vec![gap]), split(rare));
         let ((categories, refused_keys), (usual, _)) = (split(probes.categories.clone()), split(usual));
         refused.extend(refused_rare.into_iter().chain(refused_keys.into_iter().take(2)));
+        let near_limits =
+            probes.limits.iter().flat_map(|limit| neighbours(*limit).into_iter().chain([limit - 1.0]));
+        let (limits, refused_limits) = split(near_limits.map(Value::Number).collect());
+        refused.extend(refused_limits);
         let typical = |number: &f64| {
             let value = sendable(Value::Number(*number)).or_else(|| sendable(Value::Number(number.round())));
             value.filter(|value| !probes.refuses(*value))
         };
         let typical = probes.typical.iter().map(typical).collect();
         let has_values = !categories.is_empty() || !usual.is_empty();
-        has_values.then(|| Self { categories, usual, typical, gap: gap.pop(), rare, refused })
+        has_values.then(|| Self { categories, usual, limits, typical, gap: gap.pop(), rare, refused })
+    }
+
+    pub(super) fn draw_row(columns: &[Self], row: usize, random: &mut SmallRng) -> Row<'a> {
+        columns.iter().map(|choices| choices.draw(row, columns.len(), random)).collect()
     }
 
     /// The first rows have each category once. Most rows have no rare value in any column, because a huge one hides the
     /// effect of all others.
-    fn draw(&self, row: usize, columns: usize, random: &mut SmallRng) -> Value<'a> {
+    pub(super) fn draw(&self, row: usize, columns: usize, random: &mut SmallRng) -> Value<'a> {
         let chosen = match self.categories.get(row) {
             Some(category) => Some(category),
             None if !self.typical.is_empty() && row.is_multiple_of(TYPICAL_EVERY) => {
@@ -172,6 +238,7 @@ impl<'a> Choices<'a> {
             }
             None if random.random_ratio(1, 10) => self.gap.as_ref(),
             None if random.random_ratio(1, 4 * columns as u32 + 8) => self.rare.choose(random),
+            None if !self.limits.is_empty() && random.random_ratio(1, 3) => self.limits.choose(random),
             None if random.random_ratio(1, 2) => self.categories.choose(random),
             None => None,
         };

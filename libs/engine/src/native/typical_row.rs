@@ -28,7 +28,7 @@ pub(super) fn of(inputs: &[TensorSpec], row: &[Bytes], probes: &[Probes<'_>]) ->
 
 /// Rounded to three digits.
 fn median(probes: &Probes<'_>) -> Option<f64> {
-    let known = if probes.typical.is_empty() { &probes.numbers } else { &probes.typical };
+    let known = [&probes.typical, &probes.limits, &probes.numbers].into_iter().find(|it| !it.is_empty())?;
     let mut numbers = Vec::from_iter(known.iter().copied().filter(|number| number.is_finite()));
     numbers.sort_by(f64::total_cmp);
     let middle = numbers.get(numbers.len() / 2).filter(|_| probes.categories.is_empty())?;

@@ -82,6 +82,10 @@ impl<'a> Chunk<'a> {
         self.rows.len()
     }
 
+    pub(super) fn added_columns(&self) -> usize {
+        self.added.len()
+    }
+
     /// `None` for a column of texts.
     pub(super) fn numbers(&self, column: usize) -> Option<FeatureBytes<'_>> {
         match self.inputs.get(column) {

@@ -3,7 +3,7 @@
 use serde::Deserialize;
 
 use super::chunk::Chunk;
-use super::data::{Number, require};
+use super::data::{Number, floats, require};
 use super::features::{Block, Refusal, RefusalKind, Source};
 use crate::TreeError;
 use crate::heap::{bytes_of, bytes_with};
@@ -56,6 +56,17 @@ impl Operation {
             Self::Where => 3,
             _ => 2,
         }
+    }
+
+    pub(super) fn is_comparison(&self) -> bool {
+        matches!(
+            self,
+            Self::Less | Self::LessEqual | Self::Greater | Self::GreaterEqual | Self::Equal | Self::NotEqual
+        )
+    }
+
+    pub(super) fn has_condition(&self) -> bool {
+        self.is_comparison() || matches!(self, Self::Where)
     }
 
     /// Replaces the first operand by the result.
@@ -148,6 +159,39 @@ impl Expression {
         self.read_operands(chunk, buffers)?;
         self.operation.apply(buffers);
         Ok(&buffers[0])
+    }
+
+    fn constant(&self) -> Option<f64> {
+        self.operands
+            .iter()
+            .find_map(|it| if let Operand::Constant(constant) = it { Some(*constant) } else { None })
+    }
+
+    /// A value of the operand at `index` that gives this result, or nearly. If the other operand is a column, it is taken
+    /// for 0 in a sum and for 1 in a product. `None` if the result does not follow the operand's size.
+    pub(super) fn undo(&self, index: usize, result: f64) -> Option<f64> {
+        let term = self.constant().unwrap_or(0.0);
+        let factor = self.constant().unwrap_or(1.0);
+        match (&self.operation, index) {
+            (Operation::Copy, _) | (Operation::Where, 1..) => Some(result),
+            (Operation::Add, _) => Some(result - term),
+            (Operation::Subtract, 0) => Some(result + term),
+            (Operation::Subtract, _) => Some(term - result),
+            (Operation::Multiply, _) => Some(result / factor),
+            (Operation::Divide, 0) => Some(result * factor),
+            (Operation::Divide, _) => Some(factor / result),
+            _ => None,
+        }
+    }
+
+    /// The values of an operand at which the result jumps.
+    pub(super) fn limits(&self) -> Vec<f64> {
+        match &self.operation {
+            Operation::Bin(edges) => floats(edges),
+            // Two columns are equal if both are 1.
+            operation if operation.is_comparison() => vec![self.constant().unwrap_or(1.0)],
+            _ => Vec::new(),
+        }
     }
 
     /// The column that most likely caused the refusal of the result: one with a missing value if that was refused, and

@@ -31,7 +31,7 @@ pub struct Refusal {
     pub kind: RefusalKind,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RefusalKind {
     Gap,
     /// Also a number that becomes infinite in the precision of the model.
@@ -102,8 +102,12 @@ impl<'a> Column<'a> {
     }
 }
 
-impl Value<'_> {
-    fn number(self) -> f64 {
+impl<'a> Value<'a> {
+    pub(super) fn text(self) -> Option<&'a str> {
+        if let Self::Text(text) = self { text } else { None }
+    }
+
+    pub(super) fn number(self) -> f64 {
         if let Self::Number(number) = self { number } else { f64::NAN }
     }
 }

@@ -19,6 +19,7 @@ mod operations;
 mod outputs;
 mod predictors;
 mod probes;
+mod sides;
 mod sparse;
 mod steps;
 mod text;
@@ -35,6 +36,7 @@ pub use file::PlanFile;
 pub use outputs::Output;
 use predictors::{Linear, Predictor};
 pub use probes::Probes;
+pub use sides::{RefusalSite, Sides};
 use sparse::Features;
 use steps::Step;
 use text::Vectorizer;
@@ -124,7 +126,7 @@ impl Plan {
     }
 
     /// Number of input columns and added columns.
-    fn all_columns(&self) -> usize {
+    pub fn all_columns(&self) -> usize {
         self.added.last().map_or(self.columns, |added| added.columns.end)
     }
 

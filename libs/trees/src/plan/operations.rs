@@ -38,6 +38,11 @@ impl Op {
         matches!(self, Self::RefuseGap | Self::RefuseInfinite | Self::RefuseNotPositive)
     }
 
+    /// Whether numpy gives the same last bit on every CPU. With AVX-512 it has its own exponentials and logarithms.
+    pub(super) fn is_exact(self) -> bool {
+        !matches!(self, Self::Exp | Self::Expm1 | Self::Log | Self::Log1p)
+    }
+
     #[inline(always)]
     pub(super) fn apply(self, values: &mut [f64]) -> Result<(), RefusalKind> {
         fn each(values: &mut [f64], change: impl Fn(f64) -> f64) {

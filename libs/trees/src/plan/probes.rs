@@ -1,6 +1,7 @@
 //! Finds the input values at which a plan is most likely to differ from its library.
 
 use super::data::Number;
+use super::expressions::Expression;
 use super::features::{Block, Keys, Lookup};
 use super::operations::Op;
 use super::sparse::{Features, InvertedTables};
@@ -15,12 +16,16 @@ const USUAL_VALUES: [f64; 7] = [-2.3, -1.0, -0.4, 0.0, 0.3, 1.0, 1.7];
 const TYPICAL_ROWS_MAX: usize = 256;
 /// Most terms of a vocabulary that are tried.
 const TERMS_MAX: usize = 4_096;
+/// Most numbers, and most limits, of a column that an expression reads.
+const OFFERED_MAX: usize = 1_024;
 
 /// What a plan does with one input column.
 #[derive(Debug, Default)]
 pub struct Probes<'a> {
     /// Numbers that become a threshold, a limit or an ordinary value of some feature.
     pub numbers: Vec<f64>,
+    /// Numbers at which a comparison or a bin changes its result.
+    pub limits: Vec<f64>,
     /// The categories, in the order of their slots.
     pub categories: Vec<Value<'a>>,
     /// Its numbers in rows like those of the training, if the model has stored such rows.
@@ -37,6 +42,7 @@ pub struct Probes<'a> {
 }
 
 impl Probes<'_> {
+    /// It does not see the refusals of added columns.
     pub fn refuses(&self, value: Value<'_>) -> bool {
         let slot = |index: usize| self.lookups.iter().find(|(own, _)| *own == index)?.1.slot(value).ok();
         self.lookups.iter().any(|(_, lookup)| lookup.slot(value).is_err())
@@ -86,6 +92,10 @@ impl PlanFile {
             let is_mixed = member.predictor.is_swamped_by_huge_numbers();
             add_features(&mut columns, &member.features, is_mixed, thresholds, typical);
         }
+        for (column, expression) in self.plan.expressions().rev() {
+            let of_result = std::mem::take(&mut columns[column]);
+            add_operands(&mut columns, expression, &of_result);
+        }
         columns.truncate(self.plan.columns);
         columns
     }
@@ -108,16 +118,68 @@ fn add_features<'a>(
         }
         let (mut thresholds, typical) = (thresholds(feature), typical(feature));
         thresholds.extend(&typical);
-        thresholds.sort_by(f64::total_cmp);
-        thresholds.dedup();
-        let spread = thresholds.iter().copied().step_by(thresholds.len().div_ceil(THRESHOLDS_MAX).max(1));
-        probes.numbers.extend(inputs_for(block, spread.chain(USUAL_VALUES).collect()));
+        thin_out(&mut thresholds, THRESHOLDS_MAX);
+        thresholds.extend(USUAL_VALUES);
+        probes.numbers.extend(inputs_for(block, thresholds));
         probes.is_mixed |= is_mixed;
         if probes.typical.is_empty() {
-            let undo = |value: f64| block.ops.iter().rev().fold(value, |value, op| op.undo(value));
-            probes.typical = typical.into_iter().map(undo).collect();
+            probes.typical = typical.into_iter().map(|value| undo_ops(block, value)).collect();
         }
     }
+}
+
+/// Offers the probes of an expression's result to the columns that it reads.
+fn add_operands<'a>(columns: &mut [Probes<'a>], expression: &'a Expression, of_result: &Probes<'a>) {
+    for (index, operand) in expression.operands.iter().enumerate() {
+        let Some(block) = operand.block() else { continue };
+        let probes = &mut columns[block.column];
+        probes.refusing.extend(block.may_refuse().then_some(block));
+        if block.number_column().is_none() {
+            continue;
+        }
+        probes.is_mixed |= of_result.is_mixed;
+        let undo =
+            |results: &[f64]| Vec::from_iter(results.iter().filter_map(|it| expression.undo(index, *it)));
+        // Behind an inexact function, a row that aims at a tree's threshold would fail a sound plan.
+        if block.ops.iter().all(|op| op.is_exact()) {
+            probes.numbers.extend(inputs_for(block, undo(&of_result.numbers)));
+        }
+        thin_out(&mut probes.numbers, OFFERED_MAX);
+        probes.numbers.extend(inputs_for(block, USUAL_VALUES.to_vec()));
+
+        let mut limits = undo(&of_result.limits);
+        let is_only_column = expression.blocks().count() == 1;
+        if !limits.is_empty() && !is_only_column {
+            // With one of these, the other operand reaches the limit.
+            limits.extend([0.0, 1.0]);
+        }
+        limits.extend(expression.limits());
+        probes.limits.extend(inputs_for(block, limits));
+        thin_out(&mut probes.limits, OFFERED_MAX);
+
+        let keys = undo(&Vec::from_iter(of_result.categories.iter().map(|key| key.number())));
+        if !keys.is_empty() {
+            let mut keys: Vec<f64> = inputs_for(block, keys).collect();
+            keys.extend(probes.categories.iter().map(|key| key.number()));
+            thin_out(&mut keys, probes.categories.len().max(of_result.categories.len()).max(OFFERED_MAX));
+            probes.categories = keys.into_iter().map(Value::Number).collect();
+        }
+        if is_only_column && probes.typical.is_empty() {
+            probes.typical =
+                undo(&of_result.typical).into_iter().map(|value| undo_ops(block, value)).collect();
+        }
+    }
+}
+
+/// Sorts the numbers, and keeps up to `count` different ones from their entire range.
+fn thin_out(numbers: &mut Vec<f64>, count: usize) {
+    numbers.sort_by(f64::total_cmp);
+    numbers.dedup();
+    *numbers = numbers.iter().copied().step_by(numbers.len().div_ceil(count).max(1)).collect();
+}
+
+fn undo_ops(block: &Block, value: f64) -> f64 {
+    block.ops.iter().rev().fold(value, |value, op| op.undo(value))
 }
 
 fn notable_values(test: &SplitTest) -> Vec<f64> {
