@@ -50,7 +50,10 @@ def through_steps(steps: Sequence[tuple[str, Any]], rows: Rows) -> Rows:
 
 
 def for_columns(steps: ForColumns, rows: Rows) -> Sequence[Value]:
-    known = list(rows.values)
+    indexes = steps.indexes_in(rows.example)
+    known = [rows.values[index] for index in indexes]
+    for index in sorted(set(range(len(rows.values))).difference(indexes)):
+        rows.inputs.drop(rows.values[index])
 
     def make(one: Part, values: Sequence[Value]) -> Sequence[Value]:
         given = rows.after(functools.partial(steps.given_to, one), values)
@@ -58,7 +61,7 @@ def for_columns(steps: ForColumns, rows: Rows) -> Sequence[Value]:
         known.extend(made)
         return made
 
-    kept = steps.route(rows.values, make)
+    kept = steps.route(known, make)
     for place in sorted(set(range(len(known))).difference(steps.order, *(one.places for one in steps.parts))):
         rows.inputs.drop(known[place])
     return kept

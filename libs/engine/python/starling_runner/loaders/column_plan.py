@@ -23,16 +23,22 @@ class Stated:
     made: list[str]
 
 
-def for_columns(steps: Sequence[tuple[str, Any, str]], before: Sequence[str], after: tuple[str, Any]) -> ForColumns:
+def for_columns(
+    steps: Sequence[tuple[str, Any, str]], before: Sequence[str], after: tuple[str, Any], is_observed: bool = False
+) -> ForColumns:
     """Each step has a name, and its columns as the user wrote them. `before` are the names of the columns that come in,
-    if an earlier step tells them. `after` is the next step, with its name."""
+    if an earlier step reports them or they were observed. `after` is the next step, with its name."""
     taken = names_in(after[1])
-    wanted = [str(name) for name in taken] if has_own_names(taken) else []
+    is_named = has_own_names(taken) or is_observed and set(taken) <= set(before)
+    wanted = [str(name) for name in taken] if is_named else []
     stated: list[Stated] = []
     for name, step, text in reversed(steps):
         later = [*wanted, *(column for one in stated for column in one.columns)]
         stated.insert(0, read(name, step, text, later))
     inputs = list(before) or (needed_for(wanted, stated, after[0]) if wanted else names_of_sample())
+    if is_observed and wanted:
+        used = set(map(same_name, [*wanted, *(column for one in stated for column in one.columns)]))
+        inputs = [name for name in inputs if same_name(name) in used]
     places, parts, count = dict(zip(inputs, range(len(inputs)), strict=True)), [], len(inputs)
     for one in stated:
         own = [find(column, list(places), f"the step '{one.name}' names") for column in one.columns]
@@ -47,7 +53,7 @@ def for_columns(steps: Sequence[tuple[str, Any, str]], before: Sequence[str], af
             f"'{after[0]}' has no feature names, so only the training's predictions can show where the new columns "
             f"belong. {trained.HOW_TO_GIVE}"
         )
-    return ForColumns(inputs, parts, [places[name] for name in names], wanted or names, bool(wanted))
+    return ForColumns(inputs, parts, [places[name] for name in names], wanted or names, bool(wanted), is_observed)
 
 
 def read(name: str, step: Any, text: str, later: Sequence[str]) -> Stated:

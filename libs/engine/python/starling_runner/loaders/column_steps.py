@@ -48,6 +48,8 @@ class ForColumns:
     names: Sequence[str]
     # False if the next step was trained on a matrix.
     gives_table: bool
+    # Whether the incoming names were observed. A table without them is then never taken by position.
+    is_observed: bool = False
 
     @property
     def n_features_in_(self) -> int:
@@ -78,9 +80,20 @@ class ForColumns:
         import pandas
 
         table = pandas.DataFrame(rows.toarray() if hasattr(rows, "toarray") else rows)
-        if table.shape[1] != self.n_features_in_:
-            raise ValueError(f"the steps take {self.n_features_in_} columns, and got {table.shape[1]}")
-        return columns_of(table)
+        columns = columns_of(table)
+        return [columns[index] for index in self.indexes_in(table)]
+
+    def indexes_in(self, rows: Any) -> Sequence[int]:
+        """The index of each incoming column. A table that has all their names is taken by name."""
+        by_name = {str(label): index for index, label in enumerate(getattr(rows, "columns", ()))}
+        missing = [name for name in self.feature_names_in_ if name not in by_name]
+        if not missing and len(by_name) == rows.shape[1]:
+            return [by_name[name] for name in self.feature_names_in_]
+        if missing and self.is_observed:
+            raise ValueError(f"an earlier step gives no column '{missing[0]}' for these rows")
+        if rows.shape[1] != self.n_features_in_:
+            raise ValueError(f"the steps take {self.n_features_in_} columns, and got {rows.shape[1]}")
+        return range(self.n_features_in_)
 
 
 def columns_of(table: Any) -> list[Any]:

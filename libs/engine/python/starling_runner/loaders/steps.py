@@ -1,5 +1,6 @@
 """Makes one model of objects that were saved separately, in the order that the user has stated."""
 
+import contextlib
 import functools
 import itertools
 import shlex
@@ -9,13 +10,27 @@ from typing import Any
 
 from .. import versions
 from ..errors import NotServable
-from ..loaded import MORE_STEPS_SINCE, STEPS_SINCE, Loaded, Version
-from . import boosters, chains, column_plan, endings, estimators, features, independence, matrix_forms, step_links
-from .features import LISTED_MAX, Estimator, listed
+from ..loaded import MORE_STEPS_SINCE, OBSERVED_NAMES_SINCE, STEPS_SINCE, Loaded, Version
+from . import (
+    boosters,
+    chains,
+    column_plan,
+    encoders,
+    endings,
+    estimators,
+    features,
+    given_names,
+    independence,
+    matrix_forms,
+    step_links,
+)
+from .column_steps import ForColumns
+from .features import LISTED_MAX, Estimator, listed, same_name
 from .step_links import USE_CODE
 
 OF_LABELS = ("LabelEncoder", "LabelBinarizer", "MultiLabelBinarizer")
 NOW_DENSE = "a step that gives other values for a sparse matrix now gets a dense one"
+NOW_BY_NAME = "the steps behind its own code now get their columns by their names"
 Ways = Iterator[Callable[[], Loaded]]
 
 
@@ -30,6 +45,8 @@ class Step:
     # For a booster's own file: its library, and how it is called alone.
     library: str | None = None
     alone: Estimator | None = None
+    # Whether a run of the earlier steps has shown that it gets its columns.
+    is_observed: bool = False
 
     @property
     def is_booster(self) -> bool:
@@ -181,9 +198,14 @@ def joined(body: Sequence[Step], version: Version) -> Estimator:
         return last.alone or estimators.described(last.saved)
     from sklearn.pipeline import Pipeline
 
-    linked, is_corrected = with_links(with_column_steps(body), version)
+    steps = with_column_steps(body, version)
+    linked, is_corrected = with_links(steps, version)
+    correction = NOW_DENSE if is_corrected else None
+    if any(isinstance(step.saved, ForColumns) and step.saved.is_observed for step in steps):
+        version.require_level(OBSERVED_NAMES_SINCE, "steps that take the columns of an own step by their names")
+        correction = NOW_BY_NAME
     # For a booster it only describes the steps, and is never called.
-    model = replace(estimators.described(Pipeline(linked)), correction=NOW_DENSE if is_corrected else None)
+    model = replace(estimators.described(Pipeline(linked)), correction=correction)
     if not last.is_booster:
         return model
     alone = last.alone or estimators.described(last.saved)
@@ -198,7 +220,7 @@ def joined(body: Sequence[Step], version: Version) -> Estimator:
 
 
 def as_trained(rows: Any, names: Sequence[str | None], categories: dict[int, Any]) -> Any:
-    """XGBoost insists on the names that it was trained with. `connect` has compared them."""
+    """XGBoost insists on the names that it was trained with. The columns already have their order."""
     if not all(names) or hasattr(rows, "toarray") or rows.shape[1] != len(names):
         return rows
     import pandas
@@ -210,8 +232,8 @@ def as_trained(rows: Any, names: Sequence[str | None], categories: dict[int, Any
     return table.infer_objects()
 
 
-def with_column_steps(body: Sequence[Step]) -> list[Step]:
-    """Neighbouring steps for named columns become one."""
+def with_column_steps(body: Sequence[Step], version: Version) -> list[Step]:
+    """Neighbouring steps for named columns become one. Behind own code, a step gets its columns by their names."""
     steps: list[Step] = []
     pending: list[Step] = []
     for step in body:
@@ -219,13 +241,65 @@ def with_column_steps(body: Sequence[Step]) -> list[Step]:
             pending.append(step)
             continue
         if pending:
-            before = step_links.names_out(steps[-1].saved) if steps else []
-            stated = [(one.name, one.saved, str(one.columns)) for one in pending]
-            steps.append(Step(pending[-1].name, column_plan.for_columns(stated, before, (step.name, step.saved))))
             # These give no sparse matrix.
-            step, pending = replace(step, form=step.form or "dense"), []
-        steps.append(step)
+            steps += [column_step(steps, pending, step, version), replace(step, form=step.form or "dense")]
+            pending = []
+        else:
+            steps += with_selection(steps, step, step is body[-1], version)
     return steps
+
+
+def observed_names(earlier: Sequence[Step], version: Version) -> list[str]:
+    """Empty if the last of these steps reports its names reliably, or gives none."""
+    if not given_names.are_needed([step.saved for step in earlier]):
+        return []
+    return given_names.observe(with_links(earlier, version)[0], version)
+
+
+def column_step(earlier: Sequence[Step], parts: Sequence[Step], after: Step, version: Version) -> Step:
+    """Observed names replace the reported or guessed ones, if they differ and include all that the steps ask for."""
+    stated = [(one.name, one.saved, str(one.columns)) for one in parts]
+    plan = functools.partial(column_plan.for_columns, stated, after=(after.name, after.saved))
+    reported = step_links.names_out(earlier[-1].saved) if earlier else []
+    given, observed = observed_names(earlier, version), None
+    with contextlib.suppress(NotServable):
+        observed = plan(given, is_observed=True) if given else None
+    if observed is None:
+        guessed = plan(reported)
+        given_names.check_positions(given, guessed.feature_names_in_, after.name, version)
+        return Step(parts[-1].name, guessed)
+    with contextlib.suppress(NotServable):
+        guessed = plan(reported)
+        if are_same(guessed.feature_names_in_, given) and are_same(guessed.names, observed.names):
+            return Step(parts[-1].name, guessed, is_observed=True)
+    return Step(parts[-1].name, observed, is_observed=True)
+
+
+def with_selection(earlier: Sequence[Step], step: Step, is_last: bool, version: Version) -> list[Step]:
+    """The step, after one that selects and orders its columns if own code gives others than it was trained with."""
+    names = step_links.names_in(step.saved)
+    given = observed_names(earlier, version) if names and all(names) else []
+    taken = list(map(str, names))
+    if not given:
+        return [step]
+    picks_by_name = type(encoders.first_step(step.saved)).__name__ == "ColumnTransformer"
+    if not set(map(same_name, taken)) <= set(map(same_name, given)):
+        if not picks_by_name:
+            given_names.check_positions(given, taken, step.name, version)
+        return [step]
+    step = replace(step, is_observed=True)
+    if picks_by_name or are_same(given, taken):
+        return [step]
+    # A transformer may pass on columns that it was not trained with, for a later step.
+    others = set(given) - set(taken)
+    if others and not is_last and others <= set(observed_names([*earlier, step], version)):
+        return [step]
+    selection = column_plan.for_columns([], given, (step.name, step.saved), is_observed=True)
+    return [Step(f"columns for {step.name}", selection, is_observed=True), step]
+
+
+def are_same(names: Sequence[str], others: Sequence[str]) -> bool:
+    return list(map(same_name, names)) == list(map(same_name, others))
 
 
 def with_links(steps: Sequence[Step], version: Version) -> tuple[list[tuple[str, Any]], bool]:
@@ -233,7 +307,8 @@ def with_links(steps: Sequence[Step], version: Version) -> tuple[list[tuple[str,
     from sklearn.preprocessing import FunctionTransformer
 
     for before, after in itertools.pairwise(steps):
-        step_links.connect(before.name, before.saved, after.name, after.saved)
+        if not after.is_observed:
+            step_links.connect(before.name, before.saved, after.name, after.saved)
     linked: list[tuple[str, Any]] = []
     is_corrected = False
     for step in steps:
