@@ -6,9 +6,9 @@ import numpy as np
 import pandas as pd
 import random_pipelines
 import random_texts
-from native_cases import COMPLETE, COUNT, NAMES, NUMBER, NativeTest, outputs_of
+from native_cases import COMPLETE, COUNT, NAMES, NUMBER, NUMBERS, NativeTest, outputs_of
 from sampling import sampled
-from sklearn import linear_model, neighbors, pipeline, preprocessing
+from sklearn import ensemble, linear_model, neighbors, pipeline, preprocessing
 from sklearn.feature_extraction.text import CountVectorizer
 
 NATIVE = "native engine (equal to scikit-learn on "
@@ -38,6 +38,19 @@ class Kinds(KindTest):
     def test_trees_behind_expm1_answer_as_the_library_however_the_cpu_rounds(self):
         """With AVX-512, the last bit of numpy's result differs from the engine's, and the model stays in Python."""
         self.assert_equals_library(*random_pipelines.fitted_kind(27), must_compile=False, compares_python=False)
+
+    def test_isolation_forests(self):
+        """With repeated rows, the limit for outliers is the exact score of some of them."""
+        repeated = COMPLETE.iloc[np.arange(COUNT) % 23].reset_index(drop=True)
+        for table, settings in [
+            (repeated, {"contamination": 0.2}),
+            (repeated, {"contamination": 0.1, "max_features": 1, "bootstrap": True}),
+            (NUMBERS, {"max_features": 0.75, "max_samples": 50}),
+        ]:
+            with self.subTest(settings):
+                model = ensemble.IsolationForest(n_estimators=30, random_state=1, **settings).fit(table)
+                self.assertEqual(0 in model.decision_function(table), table is repeated)
+                self.assert_equals_library(model, table, compares_python=False)
 
     def test_a_list_of_texts(self):
         texts = random_texts.texts(1, 2 * COUNT)

@@ -163,6 +163,7 @@ class Inputs(python_wrappers.WrapperTest):
     def test_further_scores_are_given_only_on_request(self):
         model = encoded(last=ensemble.IsolationForest(n_estimators=5, random_state=0)).fit(ROWS)
         folder = save(model, self.folder / "anomalies", TABLE.head()[["km", "zone"]])
+        (folder / "starling.json").write_text('{"engine": "python"}')
         self.assertEqual(self.scored(folder, TABLE), {"output": model.predict(ROWS).tolist()})
         expected = {name: getattr(model, name)(ROWS) for name in ("decision_function", "score_samples")}
         assert_same(self.scored(folder, TABLE, "--scores", ",".join(expected)), expected)

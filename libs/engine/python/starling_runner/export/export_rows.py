@@ -148,6 +148,18 @@ class Rows:
         """The features of a predictor that applies `ops` to each."""
         return self.inputs.blocks(self.numbers(count), ops)
 
+    def refusals_of(self, method: Callable[[Any], Any]) -> list[Step]:
+        """Tries infinity and NaN. The result depends on the library's release, on inner estimators and on containers."""
+        is_of_objects = not self.labels and dtype_of(self.example).kind == "O"
+        refusals: list[Step] = []
+        for refusal, number in zip(FINITE, (math.inf, math.nan), strict=True):
+            tried = numpy.full((1, len(self.values)), number, object if is_of_objects else float)
+            try:
+                method(type(self.example)(tried, columns=self.labels) if self.labels else tried)
+            except ValueError:
+                refusals.append(refusal)
+        return refusals
+
     def require_double(self, learned: Any) -> None:
         """For a step that computes in the common type of its rows and of this array."""
         if numpy.result_type(dtype_of(self.example), learned.dtype) == "float32":

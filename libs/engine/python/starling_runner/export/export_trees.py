@@ -1,12 +1,13 @@
 """Exports the trees, forests and gradient boosting of scikit-learn as arrays of nodes."""
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy
 
-from .export_rows import Rows
+from .export_rows import Exporter, Rows
 from .plan_file import Exported, Output, Prevented, Step, exact_class, other_class, part
 
 LIBRARY = "scikit-learn"
@@ -108,6 +109,43 @@ def export_forest(model: Any, rows: Rows) -> Exported:
     return Exported.of(LIBRARY, features, tree_arrays(trees, [0.0] * trees[0].values.shape[1]), outputs)
 
 
+def export_isolation_forest(model: Any, rows: Rows) -> Exported:
+    """The raw score is the sum of the depths at which the trees isolate a row."""
+    from sklearn.ensemble._iforest import _average_path_length
+
+    usual_depth = len(model.estimators_) * float(_average_path_length([model._max_samples])[0])
+    if not usual_depth:
+        raise Prevented("it has trees of a single row")
+    trees = []
+    for index, tree in enumerate(map(tree_of, model.estimators_)):
+        depths = model._decision_path_lengths[index] + model._average_path_length_per_tree[index] - 1.0
+        is_subsampled = model._max_features != model.n_features_in_
+        tested = model.estimators_features_[index][tree.features.clip(0)] if is_subsampled else tree.features
+        # In a sparse matrix, NaN is compared like any number.
+        gap_goes_left = tree.gap_goes_left * (not rows.is_sparse)
+        trees.append(replace(tree, features=tested, gap_goes_left=gap_goes_left, values=depths[:, None]))
+    score: list[Step] = [{"multiply": -math.log(2) / usual_depth}, "exp", {"multiply": -1.0}]
+    outputs = {
+        "predict": Output([{"at_least": least_inlier_depth(model.offset_, usual_depth)}], numpy.array([-1, 1])),
+        "score_samples": Output(score),
+        "decision_function": Output([*score, {"add": -float(model.offset_)}]),
+    }
+    features = rows.features(model.n_features_in_, "to_single", *rows.refusals_of(model.score_samples))
+    return Exported.of(LIBRARY, features, tree_arrays(trees, [0.0]), outputs)
+
+
+def least_inlier_depth(offset: float, usual_depth: float) -> float:
+    """`offset` may be the exact score of a training row, so the label must not depend on how the engine rounds `exp`."""
+    # At the second depth, the score is zero.
+    outlier, inlier = -usual_depth, 2048 * usual_depth
+    while outlier < (middle := (outlier + inlier) / 2) < inlier:
+        if -(2 ** -numpy.array([middle / usual_depth]))[0] < offset:
+            outlier = middle
+        else:
+            inlier = middle
+    return inlier
+
+
 def export_gradient_boosting(model: Any, rows: Rows) -> Exported:
     if model.init not in (None, "zero"):
         raise Prevented("it has a custom `init` estimator")
@@ -160,7 +198,7 @@ def boosting_outputs(model: Any, is_second_class: Step) -> dict[str, Output]:
     return {"predict": label, "predict_proba": Output(link), "decision_function": Output()}
 
 
-EXPORTERS = {
+EXPORTERS: dict[str, Exporter] = {
     f"sklearn.{name}{task}": exporter
     for name, exporter in {
         "DecisionTree": export_forest,
@@ -172,3 +210,4 @@ EXPORTERS = {
     }.items()
     for task in ("Classifier", "Regressor")
 }
+EXPORTERS["sklearn.IsolationForest"] = export_isolation_forest
