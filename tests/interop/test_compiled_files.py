@@ -103,6 +103,19 @@ class CompiledFiles(NativeTest):
         self.assert_close(self.answer("columns", ROWS), outputs_of(self.model[:-1], ROWS))
         self.assertEqual([plan_format(file) for file in (self.compiled, self.folder / "columns.starling")], [1, 3])
 
+    def test_a_file_with_computed_columns_is_scored_and_explained_without_python(self):
+        trees = ensemble.GradientBoostingRegressor(n_estimators=6, random_state=1)
+        model = fitted(pipeline.make_pipeline(preprocessing.PolynomialFeatures(), trees))
+        joblib.dump(model, self.folder / "products.joblib")
+        done = self.starling("model", "compile", "products.joblib", "-o", "products.starling")
+        self.assertEqual(done.returncode, 0, done.stderr)
+        self.assertEqual(plan_format(self.folder / "products.starling"), 3)
+        factors = ["--factors", len(ROWS.columns), "--background", "some.csv", "--limit", "20"]
+        scored = self.run_on_all("products.starling", *factors, STARLING_PYTHON="/bin/false")
+        self.assert_close({"output": scored["output"]}, outputs_of(model, ROWS[:20]))
+        values = scored.filter(regex=r"^factor_\d+_value$|^factors_(base|others)$").astype(float).sum(axis=1)
+        np.testing.assert_allclose(values, scored["output"], atol=1e-5)
+
     def test_a_model_that_does_not_compile_writes_no_file_and_says_why(self):
         joblib.dump(
             fitted(neural_network.MLPClassifier(hidden_layer_sizes=(2,), max_iter=5)), self.folder / "mlp.joblib"

@@ -164,7 +164,7 @@ class Native(NativeTest):
         half = preprocessing.OrdinalEncoder(dtype=np.float16)
         rows = COMPLETE[["visits", "member"]]
         for steps, reason in [
-            ([preprocessing.PolynomialFeatures()], "its step 'polynomialfeatures' is of the class PolynomialFeatures"),
+            ([preprocessing.SplineTransformer()], "its step 'splinetransformer' is of the class SplineTransformer"),
             ([half, preprocessing.StandardScaler()], "its step 'standardscaler' computes in float16"),
         ]:
             with self.subTest(reason):

@@ -6,9 +6,10 @@ import numpy as np
 import pandas as pd
 import random_pipelines
 import random_texts
+import xgboost
 from native_cases import COMPLETE, COUNT, NAMES, NUMBER, NUMBERS, NativeTest, outputs_of
 from sampling import sampled
-from sklearn import ensemble, linear_model, neighbors, pipeline, preprocessing
+from sklearn import decomposition, ensemble, linear_model, neighbors, pipeline, preprocessing
 from sklearn.feature_extraction.text import CountVectorizer
 
 NATIVE = "native engine (equal to scikit-learn on "
@@ -100,6 +101,37 @@ class Kinds(KindTest):
         )
         model = pipeline.make_pipeline(columns, linear_model.Ridge()).fit(table, NUMBER)
         self.assert_compiles("scikit-learn", model, table)
+
+
+class Steps(KindTest):
+    def assert_steps_compile(self, table, *steps):
+        model = pipeline.make_pipeline(*steps).fit(table, NUMBER)
+        with self.subTest(model=model):
+            self.assert_equals_library(model, table, compares_python=False)
+
+    def assert_step_stays_in_python(self, table, steps, reason):
+        model = pipeline.make_pipeline(*steps, linear_model.Ridge()).fit(table, NUMBER)
+        with self.subTest(reason):
+            self.assert_stays_in_python(model, table, f"its step '{model.steps[-2][0]}' {reason}", table.head())
+
+    def test_bins_and_products(self):
+        """Rounded values are the edges of bins and the thresholds of XGBoost, so the last bit decides."""
+        table, bins, products = COMPLETE.round(1), preprocessing.KBinsDiscretizer, preprocessing.PolynomialFeatures
+        scaler, booster = preprocessing.StandardScaler(), xgboost.XGBRegressor(n_estimators=8, n_jobs=1)
+        self.assert_steps_compile(table, scaler, bins(), booster)
+        self.assert_steps_compile(table, scaler, products(3), booster)
+        self.assert_steps_compile(table, bins(encode="ordinal", dtype=np.float32), preprocessing.TargetEncoder())
+        self.assert_steps_compile(table, products((2, 3), interaction_only=True), bins(3, encode="onehot-dense"))
+        self.assert_step_stays_in_python(table, [bins(), products()], "multiplies the columns of a sparse matrix")
+        single = bins(encode="ordinal", dtype=np.float32)
+        self.assert_step_stays_in_python(table, [single, products()], "computes in float32")
+
+    def test_bins_behind_a_projection_get_a_warning(self):
+        steps = decomposition.PCA(2), preprocessing.KBinsDiscretizer(strategy="uniform"), linear_model.Ridge()
+        model = pipeline.make_pipeline(*steps).fit(COMPLETE, NUMBER)
+        pushed = self.node.attempt("model", "push", "projected", self.saved(model))
+        self.assertIn("rounding may decide a tie", " ".join(pushed.stderr.split()))
+        self.assert_close(self.answer("projected", COMPLETE), outputs_of(model, COMPLETE))
 
 
 if __name__ == "__main__":
