@@ -154,6 +154,9 @@ def build(cell, folder):
             expected = {"label": expected["output"], "probabilities": model.predict_proba(tested)}
     rows = rows.assign(minutes=minutes)[:TESTED_ROWS]
     save(model, folder, rows[:SAMPLE_ROWS] if cell.has_sample else None)
+    if cell.encoder in ("target", "leave one out"):
+        # These would compile, and the cells are about the runner.
+        (folder / "starling.json").write_text('{"engine": "python"}')
     return rows, expected
 
 

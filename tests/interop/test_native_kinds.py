@@ -1,15 +1,19 @@
 """Texts, naive Bayes, SVMs, neighbours and the steps around them run on the native engine as they do in their library."""
 
+import contextlib
+import itertools
 import unittest
 
+import category_encoders
 import numpy as np
 import pandas as pd
 import random_pipelines
 import random_texts
 import xgboost
-from native_cases import COMPLETE, COUNT, NAMES, NUMBER, NUMBERS, NativeTest, outputs_of
+from native_cases import BINARY, COMPLETE, COUNT, MIXED, NAMES, NUMBER, NUMBERS, TABLE, NativeTest, outputs_of
 from sampling import sampled
-from sklearn import decomposition, ensemble, linear_model, neighbors, pipeline, preprocessing
+from sklearn import compose, decomposition, ensemble, linear_model, neighbors, pipeline, preprocessing
+from sklearn.base import clone
 from sklearn.feature_extraction.text import CountVectorizer
 
 NATIVE = "native engine (equal to scikit-learn on "
@@ -104,8 +108,10 @@ class Kinds(KindTest):
 
 
 class Steps(KindTest):
-    def assert_steps_compile(self, table, *steps):
-        model = pipeline.make_pipeline(*steps).fit(table, NUMBER)
+    libraries = (*KindTest.libraries, "category_encoders")
+
+    def assert_steps_compile(self, table, *steps, target=NUMBER):
+        model = pipeline.make_pipeline(*steps).fit(table, target)
         with self.subTest(model=model):
             self.assert_equals_library(model, table, compares_python=False)
 
@@ -132,6 +138,31 @@ class Steps(KindTest):
         pushed = self.node.attempt("model", "push", "projected", self.saved(model))
         self.assertIn("rounding may decide a tie", " ".join(pushed.stderr.split()))
         self.assert_close(self.answer("projected", COMPLETE), outputs_of(model, COMPLETE))
+
+    def test_category_encoders_with_each_treatment_of_unknown_and_missing_values(self):
+        """Each encoder has a column of its own, so the refusal of one hides no other."""
+        settings = ["value", "return_nan", "error", "indicator"]
+        for number, (unknown, missing) in sampled(enumerate(itertools.product(settings, [*settings, "ignore"]))):
+            plans = TABLE.plan if missing == "error" or number % 2 else MIXED.plan
+            table, branches = pd.DataFrame(), []
+            for kind in random_pipelines.CATEGORY_ENCODERS:
+                # Only some encoders have the last two settings.
+                with contextlib.suppress(ValueError):
+                    encoder = kind(handle_unknown=unknown, handle_missing=missing)
+                    clone(encoder).fit(plans.to_frame(), BINARY)
+                    table[kind.__name__] = plans
+                    branches.append((encoder, [kind.__name__]))
+            columns = compose.make_column_transformer(*branches)
+            self.assert_steps_compile(table, columns, preprocessing.MaxAbsScaler(), target=BINARY)
+
+    def test_category_encoders_with_values_that_they_do_not_list_stay_in_python(self):
+        for encoder, reason in [
+            (category_encoders.CountEncoder(min_group_size=20), "has `min_group_size`"),
+            (category_encoders.TargetEncoder(composite_cols=[("plan", "branch")]), "has `composite_cols`"),
+            (category_encoders.CountEncoder(handle_unknown=7), "has a `handle_unknown` that is no string"),
+            (category_encoders.HashingEncoder(max_process=1), "is of the class category_encoders.hashing"),
+        ]:
+            self.assert_step_stays_in_python(TABLE, [encoder], reason)
 
 
 if __name__ == "__main__":

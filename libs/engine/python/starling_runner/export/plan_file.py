@@ -16,6 +16,8 @@ import numpy
 from ..loaders.independence import LIBRARIES, is_sampling_pipeline, package_of
 
 MAGIC = b"STARPLAN"
+# Packages with classes that compile. Unlike those of `LIBRARIES`, their other classes need not take numbers.
+PACKAGES = {*LIBRARIES, "category_encoders"}
 
 # The parts that earlier releases can read. They ignore unknown keys of the header, so any other needs a later format.
 FORMAT_1 = {
@@ -79,8 +81,8 @@ def exact_class(model: Any) -> str:
     The pipeline of imbalanced-learn counts as that of scikit-learn. `predicting_steps` leaves out its samplers.
     """
     kind = type(model)
-    if package_of(kind) not in LIBRARIES and not is_sampling_pipeline(model):
-        raise Prevented(f"it is of the class {kind.__module__}.{kind.__name__}")
+    if package_of(kind) not in PACKAGES and not is_sampling_pipeline(model):
+        raise other_class(model)
     for name, value in vars(model).items():
         if callable(value) and hasattr(kind, name):
             raise Prevented(f"it has its own method `{name}`")
@@ -88,7 +90,9 @@ def exact_class(model: Any) -> str:
 
 
 def other_class(model: Any) -> Prevented:
-    return Prevented(f"it is of the class {type(model).__name__}")
+    kind = type(model)
+    module = "" if package_of(kind) in LIBRARIES else f"{kind.__module__}."
+    return Prevented(f"it is of the class {module}{kind.__name__}")
 
 
 def stored_texts(texts: Iterable[str]) -> dict[str, Any]:
