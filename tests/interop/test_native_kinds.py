@@ -10,6 +10,7 @@ import pandas as pd
 import random_pipelines
 import random_texts
 import xgboost
+from feature_engine import encoding, imputation, outliers, selection, transformation
 from native_cases import BINARY, COMPLETE, COUNT, MIXED, NAMES, NUMBER, NUMBERS, TABLE, NativeTest, outputs_of
 from sampling import sampled
 from sklearn import compose, decomposition, ensemble, linear_model, neighbors, pipeline, preprocessing
@@ -108,7 +109,7 @@ class Kinds(KindTest):
 
 
 class Steps(KindTest):
-    libraries = (*KindTest.libraries, "category_encoders")
+    libraries = (*KindTest.libraries, "category_encoders", "feature_engine.selection")
 
     def assert_steps_compile(self, table, *steps, target=NUMBER):
         model = pipeline.make_pipeline(*steps).fit(table, target)
@@ -163,6 +164,27 @@ class Steps(KindTest):
             (category_encoders.HashingEncoder(max_process=1), "is of the class category_encoders.hashing"),
         ]:
             self.assert_step_stays_in_python(TABLE, [encoder], reason)
+
+    def test_steps_of_feature_engine(self):
+        """The one-hot encoder lists only one of the categories, and the dropped columns still refuse values."""
+        table = MIXED.assign(price=np.exp(TABLE.age), tax=np.exp(TABLE.age), region=TABLE.plan[::-1].to_numpy())
+        self.assert_steps_compile(
+            table,
+            imputation.AddMissingIndicator(),
+            imputation.CategoricalImputer(variables=["plan"]),
+            imputation.MeanMedianImputer(variables=["age"]),
+            encoding.RareLabelEncoder(tol=0.28, n_categories=2),
+            encoding.OneHotEncoder(top_categories=1, variables=["plan"]),
+            outliers.Winsorizer(tail="both", fold=1, variables=["net income", "visits"]),
+            transformation.LogTransformer(["price", "tax"]),
+            selection.DropFeatures(["tax", "region"]),
+            linear_model.Ridge(),
+        )
+        for step, reason in [
+            (outliers.Winsorizer(add_indicators=True), "has `add_indicators`"),
+            (transformation.LogTransformer(base="10"), "has another `base` than e"),
+        ]:
+            self.assert_step_stays_in_python(table[["price", "tax"]], [step], reason)
 
 
 if __name__ == "__main__":

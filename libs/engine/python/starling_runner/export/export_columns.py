@@ -15,7 +15,7 @@ from ..loaders.column_steps import ForColumns, Part
 from ..loaders.independence import predicting_steps
 from ..loaders.matrix_forms import is_form
 from ..serving.wire import is_missing
-from . import export_category_encoders, export_expansions, export_reductions, export_text
+from . import export_category_encoders, export_expansions, export_feature_engine, export_reductions, export_text
 from .export_inputs import Value
 from .export_rows import FINITE, Rows, dtype_of
 from .export_scalers import scaled
@@ -202,6 +202,7 @@ TRANSFORMERS: dict[str, Callable[[Any, Rows], Sequence[Value]]] = {
     **{f"sklearn.{name}Encoder": encoded for name in ("OneHot", "Ordinal", "Target")},
     **export_category_encoders.TRANSFORMERS,
     **export_expansions.TRANSFORMERS,
+    **export_feature_engine.TRANSFORMERS,
     **export_reductions.TRANSFORMERS,
     **export_text.TRANSFORMERS,
 }

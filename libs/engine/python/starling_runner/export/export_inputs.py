@@ -45,10 +45,10 @@ class Value:
     # The number for each slot of a lookup; None if it is the column itself, or a term.
     table: dict[str, Any] | None = None
     ops: tuple[Step, ...] = ()
-    # The values that imputers have taken for gaps, and those that they have filled in.
+    # The values that imputers have taken for gaps or that a step has kept as frequent, and those that were filled in.
     markers: tuple[Any, ...] = ()
     fills: tuple[Any, ...] = ()
-    # Whether a gap has been filled with something else than a number.
+    # Whether a step has filled in something that `ops` do not describe, such as a text.
     may_be_text: bool = False
     # The vectorizer and the index of a term of a text.
     term: tuple[Vectorizer, int] | None = None

@@ -112,10 +112,19 @@ class Rows:
         def read(place: int, value: Value) -> Value:
             dtype = self.example.dtypes.iloc[place]
             if dtype.name == "category":
+                if value.may_be_text or value.table:
+                    raise Prevented("it takes categories of pandas that an earlier step has changed")
                 return self.codes(value)
             is_flag = dtype.kind == "b" and not value.table and not value.ops
-            if is_flag and self.given({value.column: numpy.array([math.nan])}).dtypes.iloc[place].kind == "O":
+
+            def are_objects(*cells: float) -> bool:
+                return bool(self.given({value.column: numpy.array(cells)}).dtypes.iloc[place].kind == "O")
+
+            if is_flag and are_objects(math.nan):
                 return value.then("refuse_gap")
+            if is_flag and are_objects(math.nan, 1.0):
+                name = self.inputs.name(value.column)
+                raise Prevented(f"it accepts a missing value in the boolean {name} only if all rows have one")
             return value
 
         return replace(self, values=list(itertools.starmap(read, enumerate(self.values)))) if self.labels else self

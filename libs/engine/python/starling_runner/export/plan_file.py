@@ -17,7 +17,7 @@ from ..loaders.independence import LIBRARIES, is_sampling_pipeline, package_of
 
 MAGIC = b"STARPLAN"
 # Packages with classes that compile. Unlike those of `LIBRARIES`, their other classes need not take numbers.
-PACKAGES = {*LIBRARIES, "category_encoders"}
+PACKAGES = {*LIBRARIES, "category_encoders", "feature_engine"}
 
 # The parts that earlier releases can read. They ignore unknown keys of the header, so any other needs a later format.
 FORMAT_1 = {
