@@ -3,7 +3,6 @@
 import random
 from typing import Any, NamedTuple
 
-import category_encoders
 import lightgbm
 import numpy as np
 import pandas as pd
@@ -192,13 +191,3 @@ def fitted_kind(seed):
         steps.append(("sample", over_sampling.RandomOverSampler(random_state=1)))
     container = SamplingPipeline if "sample" in dict(steps) else Pipeline
     return container([*steps, ("predict", clone(kind.estimator))]).fit(table, kind.target), table
-
-
-CATEGORY_ENCODERS = [
-    getattr(category_encoders, f"{name}Encoder")
-    for names in (
-        ("Ordinal", "OneHot", "Binary", "BaseN", "Count"),
-        ("Target", "MEstimate", "JamesStein", "WOE", "CatBoost", "LeaveOneOut"),
-    )
-    for name in names
-]

@@ -8,6 +8,7 @@ import category_encoders
 import numpy as np
 import pandas as pd
 import random_pipelines
+import random_steps
 import random_texts
 import xgboost
 from feature_engine import encoding, imputation, outliers, selection, transformation
@@ -146,9 +147,9 @@ class Steps(KindTest):
         for number, (unknown, missing) in sampled(enumerate(itertools.product(settings, [*settings, "ignore"]))):
             plans = TABLE.plan if missing == "error" or number % 2 else MIXED.plan
             table, branches = pd.DataFrame(), []
-            for kind in random_pipelines.CATEGORY_ENCODERS:
-                # Only some encoders have the last two settings.
-                with contextlib.suppress(ValueError):
+            for kind in random_steps.CATEGORY_ENCODERS:
+                # Only some encoders have the last two settings, and base-N cannot combine `indicator` with `return_nan`.
+                with contextlib.suppress(ValueError, AttributeError):
                     encoder = kind(handle_unknown=unknown, handle_missing=missing)
                     clone(encoder).fit(plans.to_frame(), BINARY)
                     table[kind.__name__] = plans
