@@ -234,6 +234,11 @@ impl LocalModel {
         self.trees.is_none() && self.input_rules.accepts_null
     }
 
+    /// Whether the native engine runs code that was traced.
+    pub fn has_compiled_code(&self) -> bool {
+        self.trees.as_ref().is_some_and(TreeSession::has_own_code)
+    }
+
     /// See [`ModelSession::warnings`].
     pub fn warnings(&self) -> &[String] {
         &self.warnings
@@ -322,7 +327,7 @@ impl LocalModel {
         let outputs = self
             .trees
             .as_ref()
-            .filter(|_| !self.maps_outputs)?
+            .filter(|trees| !self.maps_outputs && !trees.has_own_code())?
             .run_columns(data_type, columns, &self.stop)?;
         Some(outputs.map(|outputs| self.with_declared_shapes(outputs)).map_err(as_answer))
     }
@@ -487,7 +492,8 @@ impl LocalModel {
         };
         session.fill(requests);
         let ran = session.run(&self.stop);
-        let has_raised = ran.is_err() && session.has_ended_in_process() && session.loss().is_none();
+        let runs_code = session.has_ended_in_process() || self.has_compiled_code() && !self.stop.has_ended();
+        let has_raised = ran.is_err() && runs_code && session.loss().is_none();
         let has_several_rows = requests.iter().map(|request| request.rows).sum::<usize>() > 1;
         let is_replaced = self.sessions.give_back(session);
         Some(match ran {

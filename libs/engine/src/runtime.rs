@@ -18,7 +18,7 @@ use starling_domain::{FeatureLevel, Signature};
 
 use super::bundle::{BundleError, ModelKind};
 use super::devices::Device;
-use super::native::TREE_ENGINE_SINCE;
+use super::native::{OWN_CODE_SINCE, TREE_ENGINE_SINCE};
 use super::onnx::library_search::{self, Candidates};
 use super::onnx::runtime_log::RuntimeLog;
 use super::python::settings::PythonSettings;
@@ -31,7 +31,7 @@ use crate::gpu::tensorrt::{EnginePlan, RunRows};
 use crate::native::onnx::ENSEMBLE;
 use crate::onnx::onnx_messages::has_operator;
 use crate::process_groups::ProcessGroups;
-use crate::python::{OpenError, Starting};
+use crate::python::{ExportOrder, OpenError, Starting};
 use crate::remote::RemoteServices;
 use crate::session_options::SessionOptions;
 use crate::text::StepOptions;
@@ -57,6 +57,8 @@ pub struct EngineContext {
     pub(super) lowest_level: FeatureLevel,
     /// False while some nodes of the cluster lack the tree engine.
     pub has_tree_engine: bool,
+    /// Whether a model with own code gets a warning that says if it would compile.
+    pub(super) gives_advice: bool,
     /// Those of the model whose session is being opened.
     pub(super) gpu_options: Option<Arc<GpuOptions>>,
     /// Set for a version that answers requests.
@@ -91,6 +93,8 @@ pub struct EngineOptions {
     pub python: Option<PythonSettings>,
     /// Signature of the registered version that is opened; `None` for a new push or a local file.
     pub registered: Option<Arc<Signature>>,
+    /// Compiles own code as for `engine: native`, but leaves a model that does not compile in Python.
+    pub tries_own_code: bool,
 }
 
 impl Default for EngineOptions {
@@ -104,6 +108,7 @@ impl Default for EngineOptions {
             engine_cache: None,
             python: None,
             registered: None,
+            tries_own_code: false,
         }
     }
 }
@@ -240,7 +245,12 @@ impl EngineContext {
 
     /// Returns the same library for inspecting a push to a cluster whose lowest feature level is `lowest`.
     pub fn for_cluster_at(self, lowest: FeatureLevel) -> Self {
-        Self { lowest_level: lowest, has_tree_engine: lowest >= TREE_ENGINE_SINCE, ..self }
+        Self {
+            lowest_level: lowest,
+            has_tree_engine: lowest >= TREE_ENGINE_SINCE,
+            gives_advice: lowest >= OWN_CODE_SINCE,
+            ..self
+        }
     }
 
     /// Whether some nodes load a version only if their own engine declares the same signature. An engine must then
@@ -260,9 +270,14 @@ impl EngineContext {
             return Ok(());
         }
         // Before an export, the process stops in the model's environment until it is told to load.
-        Starting::begin(self, path, &SessionOptions::INSPECTION, true)
-            .map(drop)
-            .map_err(OpenError::into_reason)
+        Starting::begin(
+            self,
+            path,
+            &SessionOptions::INSPECTION,
+            ExportOrder { exports_plan: true, tracing: None },
+        )
+        .map(drop)
+        .map_err(OpenError::into_reason)
     }
 
     /// Devices for sessions, in order of preference.
@@ -300,6 +315,10 @@ impl EngineContext {
 
     pub(crate) fn custom_op_libraries(&self) -> &[PathBuf] {
         &self.runtime_options.custom_op_libraries
+    }
+
+    pub(crate) fn tries_own_code(&self) -> bool {
+        self.runtime_options.tries_own_code
     }
 
     pub(crate) fn has_data_beside(&self) -> bool {
@@ -389,6 +408,7 @@ fn load(path: &Path) -> Result<EngineContext, String> {
         compilation: None,
         lowest_level: FEATURE_LEVEL_SUPPORTED,
         has_tree_engine: true,
+        gives_advice: false,
         gpu_options: None,
         run_rows: None,
         engine_plan: None,

@@ -67,6 +67,7 @@ pub(crate) fn read(
         check_gpu_options(runtime, path, settings)?;
     }
     let (options, mut session) = open_to_inspect(runtime, path, settings)?;
+    native::check_required(runtime, path, &session)?;
     if let Some(link) = session.remote().filter(|_| runtime.registered().is_none()) {
         check_remote(link, path, settings)?;
     }

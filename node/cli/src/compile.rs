@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use starling_api::version_settings::ModelOptions;
-use starling_engine::CHAIN_NOTE;
 use starling_engine::devices::Device;
+use starling_engine::{CHAIN_NOTE, EngineOptions};
 use starling_worker::scoring::local_scorer::ModelFile;
 
 use crate::artifact::LocalArtifact;
@@ -26,8 +26,8 @@ Examples:
   starling model compile churn.joblib -o churn.starling
   starling model compile mlflow:churn@champion -o churn.starling")]
 pub struct CompileArgs {
-    /// A pickle, a CatBoost file, an MLflow folder, or a source such as mlflow:MODEL@ALIAS. Several pickles run in this
-    /// order, as a pipeline
+    /// A pickle, a CatBoost file, a folder with model.py or of MLflow, or a source such as mlflow:MODEL@ALIAS. Several
+    /// pickles run in this order, as a pipeline
     #[arg(required = true)]
     model: Vec<PathBuf>,
     /// The file to write
@@ -71,7 +71,8 @@ async fn compile(args: &CompileArgs) -> Result<(), CliError> {
         .and_then(|read| read.with_sample_predictions(args.sample_predictions.as_deref()));
     artifact.map_err(|error| model.name_source(error))?.save(&path)?;
     let file = ModelFile { name: name.clone(), ..ModelFile::at(&path) };
-    let scorer = open_model::load(file, runtime_options(Device::Cpu)?).await?;
+    let engine_options = EngineOptions { tries_own_code: true, ..runtime_options(Device::Cpu)? };
+    let scorer = open_model::load(file, engine_options).await?;
     let (model, cannot) =
         (scorer.model(), |reason: &str| CliError::No(format!("{name} is not compiled: {reason}")));
     let engine = model.engine_note().unwrap_or_default();
@@ -81,7 +82,7 @@ async fn compile(args: &CompileArgs) -> Result<(), CliError> {
                 cannot("only pickles compile; compile them alone, and use that file as a step")
             }
             Some((_, reason)) if engine.starts_with("Python") => cannot(reason),
-            _ if model.runs_in_python() => cannot("it is a model.py, whose code only Python runs"),
+            _ if model.runs_in_python() => cannot("the version has engine: python"),
             _ => cannot("it needs no Python; push it as it is"),
         });
     };

@@ -3,21 +3,23 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use starling_domain::Signature;
 use starling_domain::models::TensorSpec;
 use starling_reason::Reason;
-use starling_trees::plan::PlanFile;
+use starling_trees::plan::{FaultStatus, Plan, PlanFile};
 
 use super::compiled_file::{self, Check};
+use super::model::raised;
+use super::near_scores::NearScores;
 use super::plan_cache::PlanCache;
 use super::test_rows::{self, TestRows};
-use super::{TreeSession, agree, check_is_wanted, plan_scoring, typical_row};
+use super::{TOLERANCE, TreeSession, agree, check_is_wanted, is_required, plan_scoring, typical_row};
 use crate::EngineContext;
 use crate::bundle::PythonForm;
-use crate::python::{Export, OpenError, PythonSession, Starting};
+use crate::python::{Export, ExportOrder, OpenError, PythonSession, Starting, Tracing};
 use crate::run_error::RunError;
 use crate::run_stop::RunStop;
 use crate::session::RunOutput;
@@ -26,8 +28,12 @@ use crate::tensor::check::{CheckedInput, CheckedRequest, InputData};
 use crate::tensor::scores;
 use crate::time_limit::with_time_limit;
 
-const TOLERANCE: f64 = 1e-6;
 const CHECK_TIME_MAX: Duration = Duration::from_secs(30);
+const OWN_CODE_CHECK_TIME_MAX: Duration = Duration::from_secs(100);
+/// After its essential rows, the check of own code goes on with further ones for this long.
+const FURTHER_ROWS_TIME: Duration = Duration::from_secs(10);
+/// At most one in so many test rows may be excused by [`NearScores`].
+const ROWS_PER_EXCUSE: usize = 100;
 /// Most optional inputs whose absence is tried.
 const ABSENT_INPUTS_MAX: usize = 32;
 
@@ -43,13 +49,18 @@ pub(crate) fn open(runtime: &EngineContext, path: &Path, options: &SessionOption
     let in_python = |reason: Option<String>| {
         Ok(Opened::Python(Box::new(PythonSession::open(runtime, path, options)?), reason))
     };
-    if matches!(PythonForm::of(path), Ok(Some(PythonForm::Code))) {
+    let is_code = matches!(PythonForm::of(path), Ok(Some(PythonForm::Code)));
+    if let Err(reason) = check_is_wanted(path, runtime.has_tree_engine) {
+        return in_python((!is_code).then(|| reason.to_string()));
+    }
+    let traces = is_required(path) || runtime.tries_own_code();
+    let tracing =
+        if traces { Some(Tracing::Compile) } else { runtime.gives_advice.then_some(Tracing::Advise) };
+    if is_code && tracing.is_none() {
         return in_python(None);
     }
-    if let Err(reason) = check_is_wanted(path, runtime.has_tree_engine) {
-        return in_python(Some(reason.to_string()));
-    }
-    let starting = Starting::begin(runtime, path, options, true).map_err(OpenError::into_reason)?;
+    let order = ExportOrder { exports_plan: traces || !is_code, tracing };
+    let starting = Starting::begin(runtime, path, options, order).map_err(OpenError::into_reason)?;
     let (fingerprint, registered) =
         (starting.fingerprint.clone(), runtime.registered().map(Signature::native));
     let folder = runtime.python().and_then(|settings| settings.plans.as_deref());
@@ -59,8 +70,11 @@ pub(crate) fn open(runtime: &EngineContext, path: &Path, options: &SessionOption
         registered: registered.as_deref(),
         lowest_level: runtime.lowest_level,
     });
-    if let Some(model) = cache.as_ref().and_then(PlanCache::read) {
-        return Ok(Opened::Native(TreeSession::new(model, options.threads)));
+    let cached =
+        cache.as_ref().and_then(PlanCache::read).map(|model| TreeSession::new(model, options.threads));
+    // Own code may read files and variables when it is imported, so its entry only saves the check of an equal plan.
+    if let Some(session) = cached.as_ref().filter(|session| !session.has_own_code()) {
+        return Ok(Opened::Native(session.clone()));
     }
     let (python, exported) = match starting.load() {
         Err(OpenError::Died(_)) => {
@@ -70,8 +84,15 @@ pub(crate) fn open(runtime: &EngineContext, path: &Path, options: &SessionOption
     };
     let mut python = Box::new(python);
     let Some(exported) = exported else { return Ok(Opened::Python(python, None)) };
+    if let Some(session) = cached
+        && exported.as_ref().is_ok_and(|export| session.plan_file() == Some(&export.plan[..]))
+        && session.declared() == &python.description.declared
+    {
+        return Ok(Opened::Native(session));
+    }
+    let time_max = if traces { OWN_CODE_CHECK_TIME_MAX } else { CHECK_TIME_MAX };
     let compiled = exported.and_then(|export| {
-        let checked = with_time_limit(CHECK_TIME_MAX, |stop| compile(&mut python, &export, stop));
+        let checked = with_time_limit(time_max, |stop| compile(&mut python, &export, stop));
         checked.unwrap_or_else(|| Err("the engines could not be compared".to_owned()))
     });
     match compiled {
@@ -82,9 +103,9 @@ pub(crate) fn open(runtime: &EngineContext, path: &Path, options: &SessionOption
             Ok(Opened::Native(session.with_threads(options.threads)))
         }
         Err(reason) if python.loss().is_none() => Ok(Opened::Python(python, Some(reason))),
-        Err(_) => in_python(Some(format!(
-            "its process ended on the test rows, or took more than {CHECK_TIME_MAX:?}"
-        ))),
+        Err(_) => {
+            in_python(Some(format!("its process ended on the test rows, or took more than {time_max:?}")))
+        }
     }
 }
 
@@ -111,8 +132,16 @@ fn compile(python: &mut PythonSession, export: &Export, stop: &RunStop) -> Resul
     let sample = typical.filter(is_accepted).unwrap_or(sample);
     let whole_sample = python.whole_sample();
     let drawn = test_rows::draw(&declared.inputs, &read.plan, &probes, &whole_sample, is_table);
-    let TestRows { mut accepted, covering, mut refused } = drawn.ok_or("no test rows can be made for it")?;
+    let TestRows { mut accepted, covering, mut refused, one_sided } =
+        drawn.ok_or("no test rows can be made for it")?;
     let test_rows = accepted.iter().map(|request| request.rows).sum::<usize>().try_into().unwrap_or(u16::MAX);
+    let own_code = read.plan.own_code.as_ref();
+    // The first request has plain integers, and the last one has missing values among them.
+    let further = if own_code.is_some() && accepted.len() > 2 {
+        accepted.drain(1..accepted.len() - 1).collect()
+    } else {
+        Vec::new()
+    };
     let drawn = accepted.len();
     accepted.extend(covering);
     accepted.push(whole_sample);
@@ -128,15 +157,34 @@ fn compile(python: &mut PythonSession, export: &Export, stop: &RunStop) -> Resul
         refused.push(request);
     }
     let without_rows = Arc::new(test_rows::request(&declared.inputs, &[]));
-    let check = Check { test_rows, needs_rows: python.try_rows(&without_rows, stop).is_err() };
+    let needs_rows = python.try_rows(&without_rows, stop).is_err();
+    let untested_branch =
+        own_code.and_then(|code| code.branches.iter().position(|(column, _)| one_sided.contains(column)));
+    let description = python.description.json.clone();
+    let file_for = |test_rows| {
+        compiled_file::write(&description, &sample, plan, Check { test_rows, needs_rows, untested_branch })
+    };
+    let open = |file| {
+        compiled_file::read(file).map(|model| TreeSession::new(model, 1)).map_err(|error| error.to_string())
+    };
     // The model that is checked is the one that later loads read.
-    let model = compiled_file::read(compiled_file::write(&python.description.json, &sample, plan, check));
-    let mut session = TreeSession::new(model.map_err(|error| error.to_string())?, 1);
+    let file = file_for(test_rows);
+    let mut session = open(file.clone())?;
     if let Some(name) = session.input_rules().lacking_scores.first() {
         return Err(format!("it has a `{name}` that only Python computes"));
     }
     let wanted = scores::with_all_scores(&declared, session.input_rules());
-    for (index, request) in accepted.into_iter().chain(refused).enumerate() {
+    let mut deadline = None;
+    let mut skipped_rows = 0;
+    let further = further.into_iter().filter(|request: &CheckedRequest| {
+        let has_time = Instant::now() < *deadline.get_or_insert_with(|| Instant::now() + FURTHER_ROWS_TIME);
+        skipped_rows += if has_time { 0 } else { request.rows };
+        has_time
+    });
+    let mut near_scores = None;
+    let mut excused_rows = 0;
+    let mut compared_rows = 0;
+    for (index, request) in accepted.into_iter().chain(refused).chain(further).enumerate() {
         let request = Arc::new(CheckedRequest { wanted: wanted.clone(), ..request });
         session.fill(std::slice::from_ref(&request));
         let found = session.run(stop);
@@ -144,17 +192,38 @@ fn compile(python: &mut PythonSession, export: &Export, stop: &RunStop) -> Resul
             // If the library refused them too, nothing would have been compared.
             return Err("no test rows can be made for it".to_owned());
         }
-        if let Some(difference) = difference(&session, found, python.try_rows(&request, stop)) {
-            return Err(format!("{} {difference}", read.library));
+        if request.rows == 1 && found.as_ref().is_err_and(|error| is_limit(&read.plan, error)) {
+            continue;
+        }
+        compared_rows += request.rows;
+        let expected = python.try_rows(&request, stop);
+        if let Some(difference) = difference(&session, &found, &expected) {
+            let excused = expected.ok().filter(|_| own_code.is_some()).and_then(|expected| {
+                let near = near_scores.get_or_insert_with(|| NearScores::new(&session, &file));
+                near.as_mut()?.excused_rows(&request, &expected, stop)
+            });
+            excused_rows += excused.ok_or_else(|| format!("{} {difference}", read.library))?;
         }
     }
-    Ok(session)
+    if excused_rows * ROWS_PER_EXCUSE > compared_rows {
+        return Err("the last digits of a score decide its result for too many test rows".to_owned());
+    }
+    if skipped_rows == 0 {
+        return Ok(session);
+    }
+    open(file_for(test_rows.saturating_sub(skipped_rows.try_into().unwrap_or(u16::MAX))))
+}
+
+/// Whether the plan has refused a row that it cannot compute as Python does.
+fn is_limit(plan: &Plan, error: &RunError) -> bool {
+    let mut faults = plan.own_code.iter().flat_map(|code| &code.faults);
+    faults.any(|fault| fault.status == FaultStatus::Limit && raised(fault) == *error)
 }
 
 type Answer = Result<RunOutput, RunError>;
 
 /// Says what the library does otherwise than the plan.
-fn difference(session: &TreeSession, found: Answer, expected: Answer) -> Option<String> {
+fn difference(session: &TreeSession, found: &Answer, expected: &Answer) -> Option<String> {
     match (found, expected) {
         (Ok(found), Ok(expected)) => {
             let names = session.declared().outputs.iter().map(|spec| &spec.name);
@@ -168,9 +237,10 @@ fn difference(session: &TreeSession, found: Answer, expected: Answer) -> Option<
                 outputs.chain(further).find(|(_, (found, expected))| !agree(found, expected, TOLERANCE))?;
             Some(format!("gives other values for '{name}' on the test rows"))
         }
-        (Err(found), Err(expected))
-            if std::mem::discriminant(&found) == std::mem::discriminant(&expected) =>
-        {
+        (Err(RunError::Declined(found, _)), Err(RunError::Declined(expected, _))) if found != expected => {
+            Some("declines a test row with another status than its compiled form".to_owned())
+        }
+        (Err(found), Err(expected)) if std::mem::discriminant(found) == std::mem::discriminant(expected) => {
             None
         }
         (Ok(_), Err(_)) => Some("refuses test rows that its compiled form accepts".to_owned()),

@@ -44,6 +44,9 @@ pub(super) struct Check {
     pub test_rows: u16,
     /// Whether the library refuses a request without rows.
     pub needs_rows: bool,
+    /// The index of a branch of own code of which the test rows have taken only one side.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub untested_branch: Option<usize>,
 }
 
 pub(super) fn write(description: &[u8], sample: &[Bytes], plan: &[u8], check: Check) -> Bytes {
@@ -88,7 +91,7 @@ pub(super) fn read(file: Bytes) -> Result<TreeModel, TreeError> {
         feature_names,
         mlflow_form,
         classes,
-        warnings,
+        mut warnings,
         environment,
         ..
     } = description;
@@ -109,6 +112,10 @@ pub(super) fn read(file: Bytes) -> Result<TreeModel, TreeError> {
         "native engine (equal to {library} on {} test rows){trained}",
         with_commas(check.test_rows)
     ));
+    let untested = plan.own_code.as_ref().and_then(|code| code.branches.get(check.untested_branch?));
+    warnings.extend(untested.map(|(_, location)| {
+        bounded(format!("The test rows took only one side of a condition {location}; add a row for the other side to the sample."))
+    }));
     let needs_rows = check.needs_rows;
     let further_scores = plan_scoring::further_scores(&plan, &input_rules);
     let is_lacking = |name: &&String| further_scores.iter().all(|spec| spec.name != **name);
@@ -177,7 +184,7 @@ pub(super) mod tests {
             description.to_string().as_bytes(),
             &sample,
             &plan,
-            Check { test_rows: 4_096, needs_rows: false },
+            Check { test_rows: 4_096, needs_rows: false, untested_branch: None },
         )
     }
 

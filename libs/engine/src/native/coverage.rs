@@ -18,6 +18,7 @@ const CELLS_MAX: usize = 1 << 25;
 const SEARCH_ROWS_MAX: usize = 32_768;
 /// A search may end after this many rows without a new side.
 const FRUITLESS_ROWS: usize = 4_096;
+const OWN_CODE_FRUITLESS_ROWS: usize = 512;
 const SELECTED_ROWS_MAX: usize = 2_048;
 const REFUSALS_MAX: usize = 256;
 /// Number of different rows in which a value is tried before it counts as refused.
@@ -38,6 +39,8 @@ pub(super) struct Coverage<'a> {
     sites: HashSet<RefusalSite>,
     /// The first row that has reached each refusal.
     pub refused: Vec<Row<'a>>,
+    /// The columns of the conditions of which no search has found both sides.
+    pub one_sided: Vec<usize>,
     /// Candidates for [`Self::alone`].
     notable: Vec<Row<'a>>,
 }
@@ -52,6 +55,7 @@ impl<'a> Coverage<'a> {
             cells: 0,
             sites: HashSet::new(),
             refused: Vec::new(),
+            one_sided: Sides::new(plan).one_sided(),
             notable: Vec::new(),
         };
         let accepted = sample.iter().zip(coverage.accepts(sample)).filter(|(_, is_accepted)| *is_accepted);
@@ -158,11 +162,23 @@ impl<'a> Coverage<'a> {
             if tried_limits + sides.selected.len() > progress {
                 last_progress = first;
             }
-            let is_complete = first - last_progress == FRUITLESS_ROWS && sides.one_sided().is_empty();
+            let is_complete = match &self.plan.own_code {
+                // Its many guards have a side that no accepted row can take.
+                Some(code) => {
+                    first - last_progress == OWN_CODE_FRUITLESS_ROWS
+                        && sides
+                            .one_sided()
+                            .iter()
+                            .all(|column| code.branches.iter().all(|(it, _)| it != column))
+                }
+                None => first - last_progress == FRUITLESS_ROWS && sides.one_sided().is_empty(),
+            };
             if is_complete || sides.selected.len() >= SELECTED_ROWS_MAX || self.cells > cells_max {
                 break;
             }
         }
+        let one_sided = sides.one_sided();
+        self.one_sided.retain(|column| one_sided.binary_search(column).is_ok());
         self.notable.extend(sides.selected.choose_multiple(&mut self.random, ALONE_DRAWN_ROWS).cloned());
         sides.selected
     }

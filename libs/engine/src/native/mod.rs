@@ -7,6 +7,7 @@ pub(crate) mod compiled;
 pub(crate) mod compiled_file;
 mod coverage;
 mod model;
+mod near_scores;
 pub(crate) mod onnx;
 mod plan_cache;
 mod plan_scoring;
@@ -18,6 +19,7 @@ mod typical_row;
 use std::path::Path;
 
 use serde::Deserialize;
+use starling_domain::models::DataType;
 use starling_domain::{FeatureLevel, Signature};
 use starling_tensors::elements::{Elements, float};
 use starling_trees::TreeError;
@@ -28,11 +30,17 @@ pub(super) use model::TreeModel;
 pub(super) use session::TreeSession;
 
 use super::bundle::{ModelKind, OPTIONS_FILE, compiled_file_at};
+use crate::session::ModelSession;
 use crate::tensor::columns_out::OutputColumn;
-use crate::{EngineContext, output_map};
+use crate::{EngineContext, LoadError, output_map};
 
 /// Feature level from which every node has the tree engine.
 pub const TREE_ENGINE_SINCE: FeatureLevel = FeatureLevel::new(13);
+/// Feature level from which every node knows `engine: native`, and compiles a project's own code for it.
+pub(crate) const OWN_CODE_SINCE: FeatureLevel = FeatureLevel::new(19);
+/// The most by which a compiled model's floats may differ from Python's, in the sense of [`is_close`].
+pub const TOLERANCE: f64 = 1e-6;
+const NATIVE: &str = "native";
 
 /// The part of `starling.json` that chooses an engine.
 #[derive(Deserialize)]
@@ -46,10 +54,39 @@ pub(super) fn requested_engine(path: &Path) -> Option<String> {
     serde_json::from_slice::<EngineOption>(&options).ok()?.engine
 }
 
+/// Whether the model's folder has `engine: native`. Blocking.
+pub fn is_required(path: &Path) -> bool {
+    requested_engine(path).as_deref() == Some(NATIVE)
+}
+
+/// Refuses a new version with `engine: native` unless all nodes will run it in that engine. Blocking.
+pub(super) fn check_required(
+    runtime: &EngineContext,
+    path: &Path,
+    session: &ModelSession,
+) -> Result<(), LoadError> {
+    if !is_required(path) || runtime.registered().is_some() || runtime.tries_own_code() {
+        return Ok(());
+    }
+    if runtime.lowest_level < OWN_CODE_SINCE {
+        return Err("some nodes run a release without engine: native; upgrade all nodes first"
+            .to_owned()
+            .into());
+    }
+    if session.trees().is_some() {
+        return Ok(());
+    }
+    let note = session.engine_note().and_then(|note| note.split_once("because "));
+    let reason = note.map_or("it is no tree ensemble", |(_, reason)| reason);
+    let other = if session.has_process() { "python" } else { "onnxruntime" };
+    Err(format!("engine is 'native', and the model does not compile, because {reason}; change that, or use --engine {other}").into())
+}
+
 /// Refuses an `engine` that cannot run the model. Blocking.
 pub(super) fn check_requested_engine(path: &Path, kind: ModelKind) -> Result<(), String> {
     let own = if kind == ModelKind::Python { "python" } else { "onnxruntime" };
     match requested_engine(path) {
+        Some(engine) if engine == NATIVE && kind != ModelKind::Remote => Ok(()),
         Some(engine) if kind == ModelKind::Trees => {
             Err(format!("engine is '{engine}', and a compiled model runs only in the native engine"))
         }
@@ -68,7 +105,7 @@ pub(super) fn check_requested_engine(path: &Path, kind: ModelKind) -> Result<(),
 
 /// The error is the reason why the tree engine must leave the model alone.
 fn check_is_wanted(path: &Path, is_enabled: bool) -> Result<(), TreeError> {
-    let reason = match requested_engine(path) {
+    let reason = match requested_engine(path).filter(|engine| engine != NATIVE) {
         Some(engine) => format!("the version has engine: {engine}"),
         None if is_enabled => return Ok(()),
         None => "some nodes of an earlier release were in the cluster when it was loaded".to_owned(),
@@ -129,19 +166,21 @@ pub(super) fn open_compiled(runtime: &EngineContext, path: &Path) -> Result<Tree
     Ok(model)
 }
 
-/// Whether two engines give the same output. Floats may differ by `tolerance`, relative to their size if that is above 1.
+/// Whether two engines give the same output.
 fn agree(found: &OutputColumn, expected: &OutputColumn, tolerance: f64) -> bool {
     let data_type = expected.data_type;
-    let (ours, theirs) = (Elements::of(data_type, &found.raw), Elements::of(data_type, &expected.raw));
-    let is_close = |(ours, theirs): (&[u8], &[u8])| {
-        ours == theirs
-            || float(data_type, ours).zip(float(data_type, theirs)).is_some_and(|(ours, theirs)| {
-                let is_near =
-                    theirs.is_finite() && (ours - theirs).abs() <= tolerance * theirs.abs().max(1.0);
-                is_near || ours.is_nan() && theirs.is_nan()
-            })
-    };
+    let ours = Elements::of(data_type, &found.raw);
+    let theirs = Elements::of(data_type, &expected.raw);
     found.shape == expected.shape
         && ours.len() == theirs.len()
-        && ours.iter().zip(theirs.iter()).all(is_close)
+        && ours.iter().zip(theirs.iter()).all(|(ours, theirs)| is_close(data_type, ours, theirs, tolerance))
+}
+
+/// Compares two raw elements. Floats may differ by `tolerance`, relative to their size if that is above 1.
+pub fn is_close(data_type: DataType, ours: &[u8], theirs: &[u8], tolerance: f64) -> bool {
+    ours == theirs
+        || float(data_type, ours).zip(float(data_type, theirs)).is_some_and(|(ours, theirs)| {
+            let is_near = theirs.is_finite() && (ours - theirs).abs() <= tolerance * theirs.abs().max(1.0);
+            is_near || ours.is_nan() && theirs.is_nan()
+        })
 }

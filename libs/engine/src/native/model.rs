@@ -7,13 +7,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use starling_domain::models::{DataType, TensorSpec};
 use starling_domain::{FeatureLevel, Signature};
+use starling_reason::Reason;
 use starling_tensors::bytes_elements;
 use starling_tensors::elements::{Elements, number};
-use starling_trees::plan::{Column, RefusalKind};
+use starling_trees::plan::{Column, Fault, FaultStatus, RefusalKind};
 use starling_trees::{FeatureBytes, Link, Scorer, best_class};
 
 use super::CategoryCodes;
 use super::plan_scoring::PlanScoring;
+use crate::error::{DeclinedStatus, bounded};
 use crate::onnx::output_kind::OutputKind;
 use crate::run_error::RunError;
 use crate::run_stop::RunStop;
@@ -285,10 +287,22 @@ pub(super) fn refusal(input: &str, kind: RefusalKind) -> RunError {
         RefusalKind::Gap => "a missing value (NaN), which the model does not accept",
         RefusalKind::Infinite => "a number that is infinite or too large for the model",
         RefusalKind::UnknownCategory => "a category that was not in the training data",
+        RefusalKind::Raised(_) => "a value that the model's code refuses",
         RefusalKind::NotInteger => "a number that is no integer of the type in the model's signature",
         RefusalKind::NotPositive => "a number that is zero or negative, and the model takes its logarithm",
     };
     RunError::Invalid(format!("input '{input}' has {problem}").into())
+}
+
+/// The error that Python reports for an exception of the model's own code.
+pub(super) fn raised(fault: &Fault) -> RunError {
+    let reason = Reason::quoting(bounded(fault.description.clone()), bounded(fault.message.clone()));
+    match fault.status {
+        FaultStatus::Invalid | FaultStatus::Limit => RunError::Invalid(reason),
+        FaultStatus::Failed => RunError::Failed(reason),
+        FaultStatus::Declined => RunError::Declined(DeclinedStatus::BadRequest, reason),
+        FaultStatus::Unprocessable => RunError::Declined(DeclinedStatus::Unprocessable, reason),
+    }
 }
 
 /// Reads every `stride`-th element of raw FP32 or FP64 contents, from the element `first` on.

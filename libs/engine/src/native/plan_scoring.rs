@@ -7,9 +7,9 @@ use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec};
 use starling_tensors::missing::MISSING_TEXT;
 use starling_tensors::{bytes_elements, element_count, elements};
-use starling_trees::plan::{Column, Output, Plan, Refusal};
+use starling_trees::plan::{Column, Output, Plan, Refusal, RefusalKind};
 
-use super::model::{Crew, Input, encode, float_column, refusal, width};
+use super::model::{Crew, Input, encode, float_column, raised, refusal, width};
 use crate::run_error::RunError;
 use crate::tensor::columns_out::OutputColumn;
 use crate::tensor::input_rules::InputRules;
@@ -117,6 +117,11 @@ impl PlanScoring {
             return Err(RunError::Invalid("the model needs at least one row".into()));
         }
         let refuse = |Refusal { column, kind }| {
+            if let RefusalKind::Raised(index) = kind
+                && let Some(code) = &self.plan.own_code
+            {
+                return raised(&code.faults[usize::from(index)]);
+            }
             let mut names =
                 signature.inputs.iter().flat_map(|spec| std::iter::repeat_n(&*spec.name, width(spec)));
             refusal(names.nth(column).unwrap_or_default(), kind)

@@ -52,6 +52,10 @@ impl TreeSession {
         if let Scoring::Plan(plan) = &self.model.scoring { Some(plan) } else { None }
     }
 
+    pub(crate) fn has_own_code(&self) -> bool {
+        self.plan().is_some_and(|scoring| scoring.plan.own_code.is_some())
+    }
+
     /// The plan that Python has exported; `None` for other models.
     pub(crate) fn plan_file(&self) -> Option<&[u8]> {
         Some(&self.plan()?.plan_file)

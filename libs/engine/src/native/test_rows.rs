@@ -22,6 +22,8 @@ const ROWS_MAX: usize = 65_536;
 /// Wide models get fewer rows.
 const VALUES_MAX: usize = 1 << 22;
 const REQUEST_ROWS: usize = 1_024;
+/// Own code may take milliseconds for each row, and its check ends between two requests.
+const OWN_CODE_REQUEST_ROWS: usize = 256;
 const REFUSED_ROWS_MAX: usize = 64;
 /// Each column also gets so many limits of any column, in case the plan compares the wrong one.
 const SHARED_LIMITS_MAX: usize = 32;
@@ -42,6 +44,8 @@ pub(super) struct TestRows {
     pub covering: Vec<CheckedRequest>,
     /// Requests of one row with one value that the plan refuses.
     pub refused: Vec<CheckedRequest>,
+    /// See [`Coverage::one_sided`].
+    pub one_sided: Vec<usize>,
 }
 
 /// The values for one column.
@@ -101,7 +105,8 @@ pub(super) fn draw(
         } else {
             numbers.map(|row| Choices::draw_row(&columns, row, &mut random)).collect()
         };
-        drawn.accepted.extend(table.chunks(REQUEST_ROWS).map(|rows| request(inputs, rows)));
+        let request_rows = if plan.own_code.is_some() { OWN_CODE_REQUEST_ROWS } else { REQUEST_ROWS };
+        drawn.accepted.extend(table.chunks(request_rows).map(|rows| request(inputs, rows)));
         let of_column =
             |(column, choices): (usize, &Choices<'_>)| (0..choices.refused.len()).map(move |at| (column, at));
         let mut refused: Vec<(usize, usize)> = columns.iter().enumerate().flat_map(of_column).collect();
@@ -112,6 +117,7 @@ pub(super) fn draw(
             drawn.refused.push(request(inputs, &[row]));
         }
     }
+    drawn.one_sided = coverage.map(|coverage| coverage.one_sided).unwrap_or_default();
     Some(drawn)
 }
 

@@ -11,13 +11,29 @@ use super::variables::Variables;
 use crate::bundle::{Library, PythonForm};
 use crate::session_options::SessionOptions;
 
+/// What the runner does for the native engine after it has loaded the model.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct ExportOrder {
+    pub exports_plan: bool,
+    /// `None` leaves the project's own code alone.
+    pub tracing: Option<Tracing>,
+}
+
+#[derive(Clone, Copy, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Tracing {
+    Compile,
+    /// Only reports in a warning whether the code would compile.
+    Advise,
+}
+
 /// The process works in `folder`, and gets an order in JSON as its argument.
 pub(super) fn command(
     settings: &PythonSettings,
     form: &PythonForm,
     folder: &RunFolder,
     options: &SessionOptions,
-    exports_plan: bool,
+    order: ExportOrder,
 ) -> Command {
     let of_node: BTreeMap<_, _> =
         env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value))).collect();
@@ -33,7 +49,8 @@ pub(super) fn command(
         |path: &PathBuf| absolute(path).unwrap_or_else(|_| path.clone()).to_string_lossy().into_owned();
     let arguments = serde_json::json!({
         "kind": kind,
-        "compile": exports_plan,
+        "compile": order.exports_plan,
+        "tracing": order.tracing,
         "file": file.map(text),
         "steps": if let PythonForm::Steps(steps) = form { &steps[..] } else { &[] },
         "environments": settings.environments.as_ref().map(text),

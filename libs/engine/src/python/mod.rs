@@ -17,6 +17,7 @@ mod starting;
 mod variables;
 mod wire;
 
+pub(super) use command::{ExportOrder, Tracing};
 pub(super) use description::Description;
 pub use description::EQUALS_TRAINING;
 pub(super) use model_process::ModelProcess;

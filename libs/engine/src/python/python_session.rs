@@ -12,6 +12,7 @@ use starling_domain::models::{DataType, TensorSpec};
 use starling_reason::Reason;
 use starling_tensors::{bytes_elements, element_count};
 
+use super::command::ExportOrder;
 use super::model_log::ExceptionLog;
 use super::shared_memory::SharedMemory;
 use super::wire::{self, Reply, RunExtras, TensorLocation};
@@ -71,7 +72,7 @@ impl PythonSession {
         path: &Path,
         options: &SessionOptions,
     ) -> Result<Self, Reason> {
-        let loaded = Starting::begin(runtime, path, options, false).and_then(Starting::load);
+        let loaded = Starting::begin(runtime, path, options, ExportOrder::default()).and_then(Starting::load);
         loaded.map(|(session, _)| session).map_err(OpenError::into_reason)
     }
 

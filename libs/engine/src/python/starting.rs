@@ -11,7 +11,7 @@ use bytes::Bytes;
 use starling_domain::Signature;
 use starling_reason::Reason;
 
-use super::command::command;
+use super::command::{ExportOrder, command};
 use super::description::{DescribedPlan, Description};
 use super::model_log::ExceptionLog;
 use super::run_folder::RunFolder;
@@ -77,7 +77,7 @@ impl Starting {
         runtime: &EngineContext,
         path: &Path,
         options: &SessionOptions,
-        exports_plan: bool,
+        order: ExportOrder,
     ) -> Result<Self, OpenError> {
         let Some(settings) = runtime.python() else {
             return Err("it is a Python model, and this node runs none until it is told by which program (config key `python`)".into());
@@ -96,7 +96,7 @@ impl Starting {
         if form != PythonForm::Code {
             sample_file::convert(&folder)?;
         }
-        let command = command(settings, &form, &folder, options, exports_plan);
+        let command = command(settings, &form, &folder, options, order);
         let folder_path = folder.path().to_owned();
         let memory = SharedMemory::new().map_err(|error| format!("no memory can be shared: {error}"))?;
         let started = ModelProcess::start(
@@ -121,7 +121,7 @@ impl Starting {
             fingerprint: None,
         };
         starting.limit_reads(Some(LOAD_TIME_MAX))?;
-        if exports_plan {
+        if order.exports_plan {
             starting.fingerprint = Some(starting.read()?);
         }
         Ok(starting)

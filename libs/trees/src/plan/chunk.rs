@@ -55,6 +55,17 @@ impl<'a> Chunk<'a> {
                     projection.linear.score(&projection.features, self, &mut values)?;
                     self.push_columns(&values, added.columns.len());
                 }
+                Computation::Prediction(prediction) => {
+                    let mut scores = Vec::new();
+                    prediction.model.score(self, &mut scores)?;
+                    for output in &prediction.outputs {
+                        let mut values = output.values(&scores, prediction.model.width);
+                        if plan.score_shift != 0.0 && output.labels.is_none() {
+                            values.iter_mut().for_each(|x| *x += plan.score_shift * x.abs().max(1.0));
+                        }
+                        self.push_columns(&values, output.width);
+                    }
+                }
                 Computation::Expression(expression) => {
                     let values = expression.compute(self, &mut buffers)?;
                     self.push_columns(values, 1);

@@ -30,6 +30,21 @@ pub(super) enum Operation {
     Where,
     /// Counts the edges that are at most the operand. They are sorted. NaN stays NaN.
     Bin(Vec<Number>),
+    /// These two round the quotient down, as Python does.
+    FloorDivide,
+    Mod,
+    Power,
+    Floor,
+    /// Rounds to the nearest integer, and a tie to the even one.
+    Rint,
+    /// Rounds the exact value to this many decimal digits, as Python's `round` does.
+    Round(u8),
+    Sin,
+    Cos,
+    Log2,
+    Log10,
+    /// Refuses the rows in which the operand is true, with the fault of this index.
+    Refuse(u16),
 }
 
 #[derive(Debug)]
@@ -52,7 +67,8 @@ pub(super) type OperandValues = [Vec<f64>; 3];
 impl Operation {
     fn operand_count(&self) -> usize {
         match self {
-            Self::Copy | Self::Not | Self::Bin(_) => 1,
+            Self::Copy | Self::Not | Self::Bin(_) | Self::Refuse(_) => 1,
+            Self::Floor | Self::Rint | Self::Round(_) | Self::Sin | Self::Cos | Self::Log2 | Self::Log10 => 1,
             Self::Where => 3,
             _ => 2,
         }
@@ -75,7 +91,17 @@ impl Operation {
             left.iter_mut().zip(right).for_each(|(x, y)| *x = operation(*x, *y));
         }
         match self {
-            Self::Copy => {}
+            Self::Copy | Self::Refuse(_) => {}
+            Self::FloorDivide => combine(first, second, floor_divide),
+            Self::Mod => combine(first, second, modulo),
+            Self::Power => combine(first, second, f64::powf),
+            Self::Floor => first.iter_mut().for_each(|x| *x = x.floor()),
+            Self::Rint => first.iter_mut().for_each(|x| *x = x.round_ties_even()),
+            Self::Round(digits) => first.iter_mut().for_each(|x| *x = round_decimal(*x, (*digits).into())),
+            Self::Sin => first.iter_mut().for_each(|x| *x = x.sin()),
+            Self::Cos => first.iter_mut().for_each(|x| *x = x.cos()),
+            Self::Log2 => first.iter_mut().for_each(|x| *x = x.log2()),
+            Self::Log10 => first.iter_mut().for_each(|x| *x = x.log10()),
             Self::Add => combine(first, second, |x, y| x + y),
             Self::Subtract => combine(first, second, |x, y| x - y),
             Self::Multiply => combine(first, second, |x, y| x * y),
@@ -101,6 +127,33 @@ impl Operation {
             }
         }
     }
+}
+
+/// The result has the sign of the divisor.
+fn modulo(dividend: f64, divisor: f64) -> f64 {
+    let remainder = dividend % divisor;
+    if remainder == 0.0 {
+        0_f64.copysign(divisor)
+    } else if (remainder < 0.0) == (divisor < 0.0) {
+        remainder
+    } else {
+        remainder + divisor
+    }
+}
+
+/// Agrees with [`modulo`], so 1 // 0.1 is 9, although 1 / 0.1 rounds to 10.
+fn floor_divide(dividend: f64, divisor: f64) -> f64 {
+    let remainder = dividend % divisor;
+    let has_wrapped = remainder != 0.0 && (remainder < 0.0) != (divisor < 0.0);
+    let quotient = (dividend - remainder) / divisor - f64::from(has_wrapped);
+    if quotient == 0.0 {
+        return 0_f64.copysign(dividend / divisor);
+    }
+    quotient.floor() + f64::from(quotient - quotient.floor() > 0.5)
+}
+
+fn round_decimal(number: f64, digits: usize) -> f64 {
+    format!("{number:.digits$}").parse().unwrap_or(number)
 }
 
 impl Operand {
@@ -157,6 +210,11 @@ impl Expression {
         buffers: &'a mut OperandValues,
     ) -> Result<&'a [f64], Refusal> {
         self.read_operands(chunk, buffers)?;
+        if let Operation::Refuse(fault) = self.operation
+            && buffers[0].iter().any(|x| *x != 0.0)
+        {
+            return Err(Refusal { column: 0, kind: RefusalKind::Raised(fault) });
+        }
         self.operation.apply(buffers);
         Ok(&buffers[0])
     }
@@ -173,12 +231,13 @@ impl Expression {
         let term = self.constant().unwrap_or(0.0);
         let factor = self.constant().unwrap_or(1.0);
         match (&self.operation, index) {
-            (Operation::Copy, _) | (Operation::Where, 1..) => Some(result),
+            (Operation::Copy | Operation::Floor | Operation::Rint | Operation::Round(_), _)
+            | (Operation::Where, 1..) => Some(result),
             (Operation::Add, _) => Some(result - term),
             (Operation::Subtract, 0) => Some(result + term),
             (Operation::Subtract, _) => Some(term - result),
             (Operation::Multiply, _) => Some(result / factor),
-            (Operation::Divide, 0) => Some(result * factor),
+            (Operation::Divide | Operation::FloorDivide, 0) => Some(result * factor),
             (Operation::Divide, _) => Some(factor / result),
             _ => None,
         }

@@ -39,6 +39,8 @@ pub enum RefusalKind {
     UnknownCategory,
     /// A number that the integer type of its column cannot hold.
     NotInteger,
+    /// Own code raises the fault with this index.
+    Raised(u16),
     /// A number of which the model takes the logarithm.
     NotPositive,
 }

@@ -8,13 +8,15 @@ use super::container::Container;
 use super::data::{Data, Number, Section, require};
 use super::expressions::{Expression, Operand, Operation};
 use super::features::{Block, Keys, Lookup, Source, Table, number_key};
+use super::members::{Member, Model, Prediction};
 use super::operations::Op;
 use super::outputs::{Join, Output, Part};
+use super::own_code::OwnCode;
 use super::predictors::{Linear, Predictor, SCORES_MAX, StoredLinear, StoredPredictor};
 use super::sparse::Features;
 use super::steps::{self, Step};
 use super::text::{StoredVectorizer, Vectorizer};
-use super::{Added, Computation, Member, Plan, Projection};
+use super::{Added, Computation, Plan, Projection};
 use crate::{Ensemble, Link, TreeError, invalid, unsupported};
 
 /// `format_of` in `plan_file.py` knows which parts need which format.
@@ -33,7 +35,7 @@ pub struct PlanFile {
     /// The library whose model it is, such as `XGBoost`.
     pub library: String,
     pub format: u32,
-    /// For each member.
+    /// For each member, in the order in which they run.
     pub(super) trees: Vec<Option<Ensemble>>,
 }
 
@@ -55,6 +57,7 @@ struct Header {
     outputs: Vec<StoredOutput>,
     #[serde(default)]
     further_scores: BTreeMap<String, StoredOutput>,
+    own_code: Option<OwnCode>,
 }
 
 #[derive(Deserialize)]
@@ -83,6 +86,7 @@ enum StoredKeys {
 enum StoredAdded {
     Projection(StoredProjection),
     Expression { operation: Operation, operands: Vec<StoredOperand> },
+    Prediction { members: Vec<StoredMember>, outputs: Vec<StoredOutput> },
 }
 
 #[derive(Deserialize)]
@@ -147,6 +151,9 @@ struct Sources<'a> {
     vectorizers: &'a [Vectorizer],
     /// Number of input columns, and of those that have been added so far.
     columns: usize,
+    faults: usize,
+    /// For each member so far.
+    trees: Vec<Option<Ensemble>>,
 }
 
 impl PlanFile {
@@ -166,6 +173,7 @@ impl PlanFile {
             members,
             outputs,
             further_scores,
+            own_code,
         } = serde_json::from_slice(header)
             .map_err(|error| invalid(format!("its header is damaged: {error}")))?;
         at_most(columns, COLUMNS_MAX, "input columns")?;
@@ -176,34 +184,24 @@ impl PlanFile {
         let vectorizers: Vec<Vectorizer> = vectorizers.collect::<Result<_, _>>()?;
         require(vectorizers.iter().all(|it| it.column < columns), "a vectorizer reads no column")?;
 
-        let mut sources = Sources { data: &data, lookups: &lookups, vectorizers: &vectorizers, columns };
+        let faults = own_code.as_ref().map_or(0, |code| code.faults.len());
+        let mut sources = Sources {
+            data: &data,
+            lookups: &lookups,
+            vectorizers: &vectorizers,
+            columns,
+            faults,
+            trees: Vec::new(),
+        };
         require(format >= 3 || added.is_empty(), "it has parts of a later format")?;
         let added =
             sources.added(projections.into_iter().map(StoredAdded::Projection).chain(added).collect())?;
         let checked = sources.features(checked)?;
-        let members = members.into_iter().map(|member| sources.member(member));
-        let (members, trees): (Vec<Member>, Vec<Option<Ensemble>>) = members.collect::<Result<_, _>>()?;
-
-        let first_width = members.first().ok_or_else(|| invalid("it has no predictor"))?.width;
-        let is_side_by_side = outputs.iter().any(|output| output.join.is_some());
-        let width =
-            if is_side_by_side { members.iter().map(|member| member.width).sum() } else { first_width };
-        at_most(width, SCORES_MAX, "scores")?;
-        let have_mean = members.iter().all(|member| member.width == width);
-        require(is_side_by_side || have_mean, "its predictors differ in their outputs")?;
-        let links: Vec<Option<Link>> = trees.iter().map(|trees| trees.as_ref().map(|it| it.link)).collect();
-        let output = |StoredOutput { join, mut steps, labels }| {
-            require(join.is_some() == is_side_by_side, "only some of its outputs join its predictors")?;
-            let join = join.map(|stored| stored.read(&members, &links, &data)).transpose()?;
-            let link = if let [only] = links[..] { only } else { None };
-            let width = steps::complete(&mut steps, join.as_ref().map_or(width, |it| it.width), link, &data)?;
-            let read =
-                |labels: Vec<Section>| labels.iter().map(|label| Ok(data.bytes(*label)?.to_vec())).collect();
-            Ok::<_, TreeError>(Output { join, steps, width, labels: labels.map(read).transpose()? })
-        };
-        let outputs = outputs.into_iter().map(output).collect::<Result<_, _>>()?;
-        let further_scores = further_scores.into_iter().map(|(name, stored)| Ok((name, output(stored)?)));
+        let Prediction { model, outputs } = sources.prediction(members, outputs)?;
+        let further_scores =
+            further_scores.into_iter().map(|(name, stored)| Ok((name, sources.output(stored, &model)?)));
         let further_scores = further_scores.collect::<Result<_, TreeError>>()?;
+        let trees = sources.trees;
         let plan = Plan {
             columns,
             outputs,
@@ -212,9 +210,9 @@ impl PlanFile {
             vectorizers,
             added,
             checked,
-            members,
-            is_side_by_side,
-            width,
+            model,
+            own_code,
+            score_shift: 0.0,
         };
         Ok(Self { plan, library, format, trees })
     }
@@ -283,6 +281,7 @@ impl Sources<'_> {
             self.columns += match &computation {
                 Computation::Projection(projection) => projection.linear.width(),
                 Computation::Expression(_) => 1,
+                Computation::Prediction(prediction) => prediction.outputs.iter().map(|it| it.width).sum(),
             };
             at_most(self.columns - inputs, COLUMNS_MAX, "components")?;
             added.push(Added { computation, columns: first..self.columns, lookups: Vec::new() });
@@ -294,14 +293,20 @@ impl Sources<'_> {
         Ok(added)
     }
 
-    fn computation(&self, stored: StoredAdded) -> Result<Computation, TreeError> {
+    fn computation(&mut self, stored: StoredAdded) -> Result<Computation, TreeError> {
         match stored {
             StoredAdded::Projection(stored) => {
                 let features = self.features(stored.features)?;
                 let linear = Linear::read(&stored.linear, &features, self.data)?;
                 Ok(Computation::Projection(Box::new(Projection { features, linear })))
             }
+            StoredAdded::Prediction { members, outputs } => {
+                self.prediction(members, outputs).map(Computation::Prediction)
+            }
             StoredAdded::Expression { operation, operands } => {
+                if let Operation::Refuse(fault) = operation {
+                    require(usize::from(fault) < self.faults, "a refusal has no message")?;
+                }
                 let operands = operands.into_iter().map(|operand| match operand {
                     StoredOperand::Constant(Number(constant)) => Ok(Operand::Constant(constant)),
                     StoredOperand::Block(block) => self.block(block).map(Operand::Block),
@@ -309,6 +314,42 @@ impl Sources<'_> {
                 Expression::new(operation, operands.collect::<Result<_, _>>()?).map(Computation::Expression)
             }
         }
+    }
+
+    fn prediction(
+        &mut self,
+        members: Vec<StoredMember>,
+        outputs: Vec<StoredOutput>,
+    ) -> Result<Prediction, TreeError> {
+        let members = members.into_iter().map(|member| self.member(member));
+        let (members, trees): (Vec<Member>, Vec<Option<Ensemble>>) = members.collect::<Result<_, _>>()?;
+        self.trees.extend(trees);
+        let first_width = members.first().ok_or_else(|| invalid("it has no predictor"))?.width;
+        let is_side_by_side = outputs.iter().any(|output| output.join.is_some());
+        let width =
+            if is_side_by_side { members.iter().map(|member| member.width).sum() } else { first_width };
+        at_most(width, SCORES_MAX, "scores")?;
+        let have_mean = members.iter().all(|member| member.width == width);
+        require(is_side_by_side || have_mean, "its predictors differ in their outputs")?;
+        let model = Model { members, is_side_by_side, width };
+        let outputs = outputs.into_iter().map(|it| self.output(it, &model)).collect::<Result<_, _>>()?;
+        Ok(Prediction { model, outputs })
+    }
+
+    /// `model` must be the one that was read last.
+    fn output(&self, stored: StoredOutput, model: &Model) -> Result<Output, TreeError> {
+        let StoredOutput { join, mut steps, labels } = stored;
+        let trees = &self.trees[self.trees.len() - model.members.len()..];
+        let links: Vec<Option<Link>> = trees.iter().map(|trees| trees.as_ref().map(|it| it.link)).collect();
+        require(join.is_some() == model.is_side_by_side, "only some of its outputs join its predictors")?;
+        let join = join.map(|stored| stored.read(&model.members, &links, self.data)).transpose()?;
+        let link = if let [only] = links[..] { only } else { None };
+        let width =
+            steps::complete(&mut steps, join.as_ref().map_or(model.width, |it| it.width), link, self.data)?;
+        let read = |labels: Vec<Section>| -> Result<_, TreeError> {
+            labels.iter().map(|label| Ok(self.data.bytes(*label)?.to_vec())).collect()
+        };
+        Ok(Output { join, steps, width, labels: labels.map(read).transpose()? })
     }
 
     fn member(&self, stored: StoredMember) -> Result<(Member, Option<Ensemble>), TreeError> {

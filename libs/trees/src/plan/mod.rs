@@ -7,6 +7,7 @@
 //! ```
 //!
 //! Each feature is made from one column, and an added column reads only earlier columns, so a plan needs no graph.
+//! In the plan of a whole function, each model adds columns too, and the last predictor only lists the results.
 
 mod chunk;
 mod class_pairs;
@@ -15,8 +16,10 @@ mod data;
 mod expressions;
 mod features;
 mod file;
+mod members;
 mod operations;
 mod outputs;
+mod own_code;
 mod predictors;
 mod probes;
 mod sides;
@@ -33,8 +36,10 @@ use expressions::Expression;
 use features::{Block, Lookup};
 pub use features::{Column, Refusal, RefusalKind, Value};
 pub use file::PlanFile;
+use members::{Member, Model, Prediction};
 pub use outputs::Output;
-use predictors::{Linear, Predictor};
+pub use own_code::{Fault, FaultStatus, OwnCode};
+use predictors::Linear;
 pub use probes::Probes;
 pub use sides::{RefusalSite, Sides};
 use sparse::Features;
@@ -54,18 +59,17 @@ pub struct Plan {
     pub outputs: Vec<Output>,
     /// The outputs that only some requests ask for, such as `decision_function`.
     pub further_scores: BTreeMap<String, Output>,
+    /// Set if a project's own code was traced.
+    pub own_code: Option<OwnCode>,
+    /// Moves each score that such code reads by this fraction. Only the comparison with Python sets it.
+    pub score_shift: f64,
     lookups: Vec<Lookup>,
     vectorizers: Vec<Vectorizer>,
     /// In the order in which they are computed.
     added: Vec<Added>,
     /// Features that a step drops after it has checked their values.
     checked: Features,
-    /// There is at least one. A calibrated classifier has one for each fold.
-    members: Vec<Member>,
-    /// Whether a row has the scores of all members, and not their mean.
-    is_side_by_side: bool,
-    /// Number of scores of a row.
-    width: usize,
+    model: Model,
 }
 
 /// Columns that are computed together.
@@ -81,21 +85,13 @@ struct Added {
 enum Computation {
     Projection(Box<Projection>),
     Expression(Expression),
+    Prediction(Prediction),
 }
 
 #[derive(Debug)]
 struct Projection {
     features: Features,
     linear: Linear,
-}
-
-#[derive(Debug)]
-struct Member {
-    features: Features,
-    predictor: Predictor,
-    steps: Vec<Step>,
-    /// Number of scores of a row after the steps.
-    width: usize,
 }
 
 impl Plan {
@@ -106,14 +102,14 @@ impl Plan {
             + bytes_with(&self.added, |added| bytes_of(&added.lookups))
             + self.projections().map(|it| size_of::<Projection>() + it.linear.heap_bytes()).sum::<usize>()
             + self.expressions().map(|(_, expression)| expression.heap_bytes()).sum::<usize>()
-            + bytes_with(&self.members, |member| member.predictor.heap_bytes())
+            + self.all_members().map(|it| size_of::<Member>() + it.predictor.heap_bytes()).sum::<usize>()
             + self.all_features().map(Features::heap_bytes).sum::<usize>()
     }
 
     fn projections(&self) -> impl Iterator<Item = &Projection> {
         self.added.iter().filter_map(|added| match &added.computation {
             Computation::Projection(projection) => Some(&**projection),
-            Computation::Expression(_) => None,
+            Computation::Expression(_) | Computation::Prediction(_) => None,
         })
     }
 
@@ -121,7 +117,7 @@ impl Plan {
     fn expressions(&self) -> impl DoubleEndedIterator<Item = (usize, &Expression)> {
         self.added.iter().filter_map(|added| match &added.computation {
             Computation::Expression(expression) => Some((added.columns.start, expression)),
-            Computation::Projection(_) => None,
+            Computation::Projection(_) | Computation::Prediction(_) => None,
         })
     }
 
@@ -130,9 +126,18 @@ impl Plan {
         self.added.last().map_or(self.columns, |added| added.columns.end)
     }
 
+    /// In the order in which they run.
+    fn all_members(&self) -> impl Iterator<Item = &Member> {
+        let of_predictions = self.added.iter().flat_map(|added| match &added.computation {
+            Computation::Prediction(prediction) => &prediction.model.members[..],
+            Computation::Projection(_) | Computation::Expression(_) => &[],
+        });
+        of_predictions.chain(&self.model.members)
+    }
+
     fn all_features(&self) -> impl Iterator<Item = &Features> {
         let of_projections = self.projections().map(|projection| &projection.features);
-        of_projections.chain([&self.checked]).chain(self.members.iter().map(|member| &member.features))
+        of_projections.chain([&self.checked]).chain(self.all_members().map(|member| &member.features))
     }
 
     /// Whether the plan reads each column in its own kind. `is_text` has an entry for each.
@@ -160,7 +165,7 @@ impl Plan {
         rows: Range<usize>,
         scores: &mut Vec<f64>,
     ) -> Result<(), Refusal> {
-        let chunk_rows = self.members[0].predictor.block_rows().max(CHUNK_ROWS);
+        let chunk_rows = self.all_members().next().map_or(0, |it| it.predictor.block_rows()).max(CHUNK_ROWS);
         for first in rows.clone().step_by(chunk_rows) {
             let mut chunk =
                 Chunk::new(self, &columns[..self.columns], first..rows.end.min(first + chunk_rows))?;
@@ -174,31 +179,7 @@ impl Plan {
         if self.checked.len() > 0 {
             self.checked.for_each_row(chunk, |_| {})?;
         }
-        let of_member = |Member { features, predictor, steps, .. }: &Member| {
-            Ok(steps::apply(steps, predictor.score(features, chunk)?, predictor.width()))
-        };
-        let start = scores.len();
-        if self.is_side_by_side {
-            scores.resize(start + chunk.len() * self.width, 0.0);
-            let mut first = 0;
-            for member in &self.members {
-                for (row, own) in
-                    scores[start..].chunks_mut(self.width).zip(of_member(member)?.chunks(member.width))
-                {
-                    row[first..][..member.width].copy_from_slice(own);
-                }
-                first += member.width;
-            }
-            return Ok(());
-        }
-        scores.extend(of_member(&self.members[0])?);
-        for member in &self.members[1..] {
-            scores[start..].iter_mut().zip(of_member(member)?).for_each(|(sum, score)| *sum += score);
-        }
-        if self.members.len() > 1 {
-            scores[start..].iter_mut().for_each(|sum| *sum /= self.members.len() as f64);
-        }
-        Ok(())
+        self.model.score(chunk, scores)
     }
 
     /// Follows the refusal of an added column back to an input.
@@ -207,25 +188,26 @@ impl Plan {
             _ if !added.columns.contains(&column) => column,
             Computation::Projection(projection) => projection.features.largest_column(chunk),
             Computation::Expression(expression) => expression.likely_cause(refusal.kind, chunk),
+            Computation::Prediction(prediction) => prediction.model.members[0].features.largest_column(chunk),
         };
         Refusal { column: self.added.iter().rev().fold(refusal.column, back), ..refusal }
     }
 
     /// Returns the values of one output, row by row.
     pub fn output(&self, output: &Output, scores: &[f64]) -> Vec<f64> {
-        output.values(scores, self.width)
+        output.values(scores, self.model.width)
     }
 
     /// The input column of each feature of the first member. The plan must have neither texts nor added columns.
     pub fn feature_columns(&self) -> Vec<usize> {
-        self.members[0].features.blocks.iter().map(|block| block.column).collect()
+        self.model.members[0].features.blocks.iter().map(|block| block.column).collect()
     }
 
     /// The features that the first member of such a plan makes of one row. Those of a refused value are NaN.
     pub fn features_of(&self, row: &[Value<'_>]) -> Vec<f64> {
         let slots: Vec<_> = self.lookups.iter().map(|lookup| lookup.slot(row[lookup.column]).ok()).collect();
         let number = |block: &Block| block.of_value(row[block.column], |lookup| slots[lookup]);
-        self.members[0].features.blocks.iter().map(|block| number(block).unwrap_or(f64::NAN)).collect()
+        self.model.members[0].features.blocks.iter().map(|block| number(block).unwrap_or(f64::NAN)).collect()
     }
 }
 
@@ -233,7 +215,7 @@ impl PlanFile {
     /// Returns the trees that predict this output, if it is a sum of trees, perhaps followed by a link function. Their
     /// columns are those of [`Plan::features_of`]. A plan with texts or added columns gives none.
     pub fn take_trees(&mut self, output: usize) -> Option<Ensemble> {
-        let ([member], output) = (&self.plan.members[..], self.plan.outputs.get(output)?) else {
+        let ([member], output) = (&self.plan.model.members[..], self.plan.outputs.get(output)?) else {
             return None;
         };
         if !self.plan.vectorizers.is_empty() || !self.plan.added.is_empty() || output.join.is_some() {

@@ -81,7 +81,7 @@ impl PlanFile {
             add_features(&mut columns, &projection.features, true, |_| Vec::new(), |_| Vec::new());
         }
         add_features(&mut columns, &self.plan.checked, false, |_| Vec::new(), |_| Vec::new());
-        for (member, trees) in self.plan.members.iter().zip(&self.trees) {
+        for (member, trees) in self.plan.all_members().zip(&self.trees) {
             let mut thresholds = vec![Vec::new(); if trees.is_some() { member.features.len() } else { 0 }];
             for split in trees.iter().flat_map(|trees| &trees.splits) {
                 thresholds[split.column].extend(notable_values(&split.test));

@@ -52,7 +52,7 @@ pub struct Sides<'a> {
 
 impl Plan {
     pub fn has_expressions(&self) -> bool {
-        self.expressions().next().is_some()
+        self.own_code.is_some() || self.expressions().next().is_some()
     }
 
     /// Whether [`Sides`] can select any row.

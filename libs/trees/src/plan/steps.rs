@@ -32,6 +32,8 @@ pub(super) enum Step {
     Calibrate(Vec<Calibrator>),
     /// Keeps only this number.
     Take(usize),
+    /// Keeps the numbers from the first index to the one before the second.
+    Slice(usize, usize),
     Above(Number),
     AtLeast(Number),
     /// The index of the first largest number.
@@ -114,6 +116,7 @@ impl Step {
             Self::WithComplement => (width == 1).then_some(2),
             Self::Calibrate(calibrators) => (calibrators.len() == width).then_some(width),
             Self::Take(index) => (*index < width).then_some(1),
+            Self::Slice(start, end) => (start < end && *end <= width).then(|| end - start),
             Self::Best => Some(1),
             Self::OneHot(classes) => (width == 1 && (1..=SCORES_MAX).contains(classes)).then_some(*classes),
             Self::Votes | Self::OneVersusRest => classes_of(width),
@@ -169,6 +172,9 @@ impl Step {
                 pairs.for_each(|(number, calibrator)| *number = calibrator.apply(*number));
             }
             Self::Take(index) => *numbers = numbers.chunks(width).map(|row| row[*index]).collect(),
+            Self::Slice(start, end) => {
+                self.replace_rows(numbers, width, |row, kept| kept.copy_from_slice(&row[*start..*end]))
+            }
             Self::Above(Number(limit)) => each(numbers, |x| (x > *limit).into()),
             Self::AtLeast(Number(limit)) => each(numbers, |x| (x >= *limit).into()),
             Self::Best => *numbers = numbers.chunks(width).map(|row| best_class(row) as f64).collect(),

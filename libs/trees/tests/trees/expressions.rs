@@ -75,6 +75,47 @@ fn each_operation_treats_nan_infinities_and_zeros_as_numpy_does() {
     }
 }
 
+#[test]
+fn quotients_and_roundings_are_those_of_python() {
+    let rows = [[1.0, 0.1], [-7.5, 2.0], [6.0, -3.0], [2.675, -INF], [0.125, 1.0], [-0.0, 5.0], [INF, 2.0]];
+    for (operation, count, expected) in [
+        (json!("floor_divide"), 2, [9.0, -4.0, -2.0, -1.0, 0.0, -0.0, NAN]),
+        (json!("mod"), 2, [0.099_999_999_999_999_95, 0.5, -0.0, -INF, 0.125, 0.0, NAN]),
+        (json!("rint"), 1, [1.0, -8.0, 6.0, 3.0, 0.0, -0.0, INF]),
+        (json!({ "round": 2 }), 1, [1.0, -7.5, 6.0, 2.67, 0.12, -0.0, INF]),
+    ] {
+        let added = [expression(operation.clone(), &[column(0), column(1)][..count])];
+        let found = scores(&read_as(3, &header(&added, &block(2, &[]))).unwrap(), &rows).unwrap();
+        assert_eq!(format!("{found:?}"), format!("{expected:?}"), "{operation}");
+    }
+}
+
+/// Raises if `y` is not zero, predicts `2 x`, and gives the square of that.
+fn with_own_code() -> Json {
+    let linear = json!({ "linear": { "weights": [0, 8], "bases": ["0.0"] } });
+    let member = json!({ "features": [block(0, &["refuse_gap"])], "predictor": linear, "steps": [] });
+    let added = [
+        expression(json!({ "refuse": 0 }), &[column(1)]),
+        json!({ "prediction": { "members": [member], "outputs": [{ "steps": [{ "slice": [0, 1] }], "labels": null }] } }),
+        expression("multiply", &[column(3), column(3)]),
+    ];
+    let mut header = header(&added, &block(4, &["refuse_infinite"]));
+    header["own_code"] =
+        json!({ "faults": [{ "status": "failed", "description": "", "message": "" }], "branches": [] });
+    header
+}
+
+#[test]
+fn own_code_raises_before_its_model_refuses_and_computes_with_the_score() {
+    let mut header = with_own_code();
+    let file = read_as(3, &header).unwrap();
+    assert_eq!(scores(&file, &[[3.0, 0.0], [-1.0, 0.0]]), Ok(vec![36.0, 4.0]));
+    assert_eq!(scores(&file, &[[NAN, 1.0]]).unwrap_err().kind, RefusalKind::Raised(0));
+    assert_eq!(scores(&file, &[[NAN, 0.0]]).unwrap_err().kind, RefusalKind::Gap);
+    header["own_code"].take();
+    assert!(read_as(3, &header).unwrap_err().to_string().contains("a refusal has no message"));
+}
+
 /// Looks up the bin of `2 (x + y)`, which must not be the last one, and multiplies the result by a positive `y`.
 fn with_all_parts() -> Json {
     let table = json!({ "table": { "lookup": 0, "usual": "10.0", "others": [[1, "20.0"]] } });
@@ -135,8 +176,8 @@ proptest! {
     #[test]
     fn any_indexes_are_refused_or_run_without_a_panic(
         changes in prop::collection::vec((any::<prop::sample::Index>(), prop_oneof![4 => 0..8_u64, 1 => any::<u64>()]), 1..4),
+        mut header in prop::sample::select(vec![with_all_parts(), with_own_code()]),
     ) {
-        let mut header = with_all_parts();
         for (at, number) in changes {
             **at.get_mut(&mut integers_in(&mut header)) = number.into();
         }

@@ -58,7 +58,8 @@ pub struct VersionSpec {
     #[serde(default)]
     #[schemars(with = "Option<ModelOptions>")]
     pub options: ModelOptions,
-    /// For a tree model or a pickle: run it in this engine, and not in Starling's native engine
+    /// The engine for a tree model or a Python model. `native` also compiles your own code, and refuses a model that
+    /// does not compile
     #[arg(skip)]
     engine: Option<Word<options::Engine>>,
     /// For a model that takes one matrix: names for its columns, in order

@@ -36,7 +36,8 @@ pub struct ModelOptions {
     /// For a text model: the maximum number of tokens of a text; default: the limit in its folder
     #[arg(long, value_name = "TOKENS")]
     max_tokens: Option<u32>,
-    /// For a tree model or a pickle: run it in this engine, and not in Starling's native engine
+    /// The engine for a tree model or a Python model. `native` also compiles your own code, and refuses a model that
+    /// does not compile
     #[arg(long, value_parser = word::<Engine>())]
     #[serde(skip)]
     pub(super) engine: Option<Word<Engine>>,
@@ -144,7 +145,7 @@ macro_rules! one_of {
 }
 
 one_of!(Task: "embedding", "classification", "pair-classification", "regression", "reranking");
-one_of!(Engine: "onnxruntime", "python");
+one_of!(Engine: "native", "onnxruntime", "python");
 one_of!(Pooling: "mean", "cls", "max", "lasttoken");
 
 fn prompt(text: &str) -> Result<(String, String), String> {
@@ -214,6 +215,15 @@ impl ModelOptions {
     /// No other options than these steps.
     pub fn of_steps(steps: Option<Vec<String>>) -> Self {
         Self { steps, ..Self::default() }
+    }
+
+    pub fn requires_native_engine(&self) -> bool {
+        self.engine.is_some_and(|word| word.0 == Engine("native"))
+    }
+
+    /// The same options with `engine: python`.
+    pub fn in_python(&self) -> Self {
+        Self { engine: Some(Word(Engine("python"))), ..self.clone() }
     }
 
     pub fn has_steps(&self) -> bool {

@@ -86,5 +86,6 @@ pub(crate) fn runtime_options(device: Device) -> Result<EngineOptions, CliError>
         python,
         registered: None,
         engine_cache: None,
+        tries_own_code: false,
     })
 }

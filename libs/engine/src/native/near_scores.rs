@@ -1,0 +1,72 @@
+//! Excuses the test rows in which own code magnifies a tolerated difference between scores, as a threshold does.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use starling_tensors::elements::{Elements, float};
+
+use super::model::Scoring;
+use super::{TOLERANCE, TreeSession, compiled_file, is_close};
+use crate::run_stop::RunStop;
+use crate::session::RunOutput;
+use crate::tensor::check::CheckedRequest;
+use crate::tensor::columns_out::OutputColumn;
+
+/// A compiled model with its scores as they are, lowered by the tolerance, and raised by it.
+pub(super) struct NearScores([TreeSession; 3]);
+
+impl NearScores {
+    pub(super) fn new(exact: &TreeSession, file: &Bytes) -> Option<Self> {
+        let shifted = |shift: f64| {
+            let mut model = compiled_file::read(file.clone()).ok()?;
+            let Scoring::Plan(scoring) = &mut model.scoring else { return None };
+            scoring.plan.score_shift = shift;
+            Some(TreeSession::new(model, 1))
+        };
+        Some(Self([exact.clone(), shifted(-TOLERANCE)?, shifted(TOLERANCE)?]))
+    }
+
+    /// Counts the rows that differ from Python's. `None` if moving the scores does not reach one of its values.
+    pub(super) fn excused_rows(
+        &mut self,
+        request: &Arc<CheckedRequest>,
+        expected: &RunOutput,
+        stop: &RunStop,
+    ) -> Option<usize> {
+        let [Ok(exact), Ok(low), Ok(high)] = self.0.each_mut().map(|session| {
+            session.fill(std::slice::from_ref(request));
+            session.run(stop)
+        }) else {
+            return None;
+        };
+        let mut rows = BTreeSet::new();
+        for ((exact, expected), (low, high)) in
+            columns(&exact).zip(columns(expected)).zip(columns(&low).zip(columns(&high)))
+        {
+            if exact.shape != expected.shape {
+                return None;
+            }
+            let data_type = expected.data_type;
+            let [exact, expected, low, high] =
+                [exact, expected, low, high].map(|it| Elements::of(data_type, &it.raw));
+            for (index, wanted) in expected.iter().enumerate() {
+                if is_close(data_type, exact.get(index)?, wanted, TOLERANCE) {
+                    continue;
+                }
+                let ends = [low.get(index)?, high.get(index)?];
+                if !ends.iter().any(|end| is_close(data_type, end, wanted, TOLERANCE)) {
+                    let one = float(data_type, ends[0])?;
+                    let other = float(data_type, ends[1])?;
+                    float(data_type, wanted).filter(|it| (one.min(other)..=one.max(other)).contains(it))?;
+                }
+                rows.insert(index * request.rows / expected.len());
+            }
+        }
+        Some(rows.len())
+    }
+}
+
+fn columns(output: &RunOutput) -> impl Iterator<Item = &OutputColumn> {
+    output.columns.iter().chain(output.extras.iter().map(|(_, column)| column))
+}
