@@ -80,6 +80,12 @@ async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
         return Err(CliError::No(format!("no rows were compared: {why}")));
     }
     show(&found, &model, &one, &other)?;
+    if versions.iter().any(|version| version.model().has_compiled_code()) {
+        for (label, version) in [&one, &other].into_iter().zip(&versions) {
+            let usual = if version.model().runs_in_python() { "Python" } else { "ONNX Runtime" };
+            output::remark(&format!("{label}: {}", version.model().engine_note().unwrap_or(usual)));
+        }
+    }
     notes.iter().for_each(|note| output::remark(note));
     Ok(())
 }

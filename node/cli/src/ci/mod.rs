@@ -1,5 +1,6 @@
 //! `starling ci`: judges a model before it is pushed, without a node, and beside the version that answers now.
 
+mod engines;
 mod finite;
 mod github;
 mod limits;
@@ -18,8 +19,9 @@ use starling_control::duration;
 use starling_control::lookups::LookedUpColumns;
 use starling_control::percent::Percent;
 use starling_domain::rollouts::with_open_classes;
+use starling_engine::bundle::ModelKind;
 use starling_engine::devices::Device;
-use starling_engine::{EngineContext, EngineOptions};
+use starling_engine::{EngineContext, EngineOptions, native};
 use starling_rows::compare::{Differences, ModelPair, OutputDifferences};
 use starling_rows::mapping::{MapOptions, plan};
 use starling_rows::model::{RowModel, Tensor};
@@ -142,7 +144,8 @@ pub fn run(server: &str, args: CiArgs) -> Result<(), CliError> {
     if args.labels.is_some() && args.min.is_empty() && args.max.is_empty() {
         return Err(CliError::Local("--labels needs a limit: --min auc=0.8, or --max rmse=3.5".to_owned()));
     }
-    if args.requests.is_some() && args.against.is_none() && args.max_latency.is_none() {
+    let is_native = args.options.requires_native_engine() || native::is_required(args.model());
+    if args.requests.is_some() && !is_native && args.against.is_none() && args.max_latency.is_none() {
         let reason = "--requests are rows for --against churn or --max-latency 5ms; name one of them";
         return Err(CliError::Local(reason.to_owned()));
     }
@@ -205,7 +208,7 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
     let live = match name {
         "" => None,
         name => live_version(
-            open_model::download(name, of_cluster, runtime_options).await,
+            open_model::download(name, of_cluster, runtime_options.clone()).await,
             &candidate,
             args.allow_new_model,
             report,
@@ -235,6 +238,18 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
     if args.max_latency.is_some() || (args.slower_than_live.is_some() && live.is_some()) {
         let rows = timed_rows(&candidate, rows.as_ref(), logged.as_ref()).await?;
         speed::check(&candidate, live.as_ref(), rows, args, report).await?;
+    }
+    // A file of `starling model compile` has no Python to compare with.
+    if candidate.model().has_compiled_code() && !matches!(ModelKind::of(&model.path), Ok(ModelKind::Trees)) {
+        let in_python = LocalArtifact::read_with_options(
+            &model.path,
+            &[],
+            args.sample.as_deref(),
+            &args.options.in_python(),
+        )?
+        .with_sample_predictions(args.sample_predictions.as_deref())?;
+        let rows = single_rows(&candidate, rows.as_ref(), logged.as_ref(), REQUESTS_MAX).await?;
+        report.add(Box::pin(engines::check(&candidate, in_python, runtime_options, rows)).await?);
     }
     if let Some(pair) = pair {
         report.add(beside(pair, logged.as_ref(), rows.iter().chain(&labelled)).await?);
@@ -402,18 +417,27 @@ impl<'a> Rows<'a> {
     }
 }
 
+/// Returns the first rows of the file or else of the log, as a request each.
+async fn single_rows(
+    model: &Arc<LocalScorer>,
+    rows: Option<&Rows<'_>>,
+    logged: Option<&LoggedRows>,
+    rows_max: usize,
+) -> Result<Vec<Vec<Tensor>>, CliError> {
+    if let Some(Rows { file, options }) = rows {
+        return Ok(single_request::each_alone(file, model.inputs(), options, rows_max).await?);
+    }
+    let Some(logged) = logged else { return Ok(Vec::new()) };
+    logged.each_alone(Arc::clone(model) as _, rows_max).await
+}
+
 /// Returns single rows to measure with: made-up ones if there are no others.
 async fn timed_rows(
     model: &Arc<LocalScorer>,
     rows: Option<&Rows<'_>>,
     logged: Option<&LoggedRows>,
 ) -> Result<Vec<Vec<Tensor>>, CliError> {
-    let mut found = Vec::new();
-    if let Some(Rows { file, options }) = rows {
-        found = single_request::each_alone(file, model.inputs(), options, ROWS_TIMED_MAX).await?;
-    } else if let Some(logged) = logged {
-        found = logged.each_alone(Arc::clone(model) as _, ROWS_TIMED_MAX).await?;
-    }
+    let mut found = single_rows(model, rows, logged, ROWS_TIMED_MAX).await?;
     if found.is_empty() {
         found.extend(model.synthetic_row());
     }

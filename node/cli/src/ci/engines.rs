@@ -1,0 +1,77 @@
+//! Compares a model whose own code was compiled with the same files in Python.
+
+use std::sync::Arc;
+
+use indicatif::HumanCount;
+use starling_engine::EngineOptions;
+use starling_engine::native::{TOLERANCE, is_close};
+use starling_rows::model::{Element, RowModel, Tensor};
+use starling_worker::scoring::local_scorer::{LocalScorer, ModelFile};
+use tempfile::NamedTempFile;
+
+use super::report::Check;
+use crate::CliError;
+use crate::artifact::LocalArtifact;
+
+const ENGINES: &str = "engines";
+
+/// `in_python` is the model with `engine: python`. Each row runs alone, so that refusals are compared too.
+pub(super) async fn check(
+    native: &Arc<LocalScorer>,
+    in_python: LocalArtifact,
+    options: EngineOptions,
+    rows: Vec<Vec<Tensor>>,
+) -> Result<Check, CliError> {
+    if rows.is_empty() {
+        let advice =
+            "the compiled code was not compared with Python on real rows; give --against or --requests";
+        return Ok(Check::informational(ENGINES, advice.to_owned()));
+    }
+    let file =
+        NamedTempFile::new().map_err(|error| CliError::Local(format!("no room for the model: {error}")))?;
+    in_python.save(file.path())?;
+    let python = LocalScorer::open(ModelFile::at(file.path()), options, 1).await;
+    let python = python.map_err(|error| CliError::Local(format!("with --engine python: {error}")))?;
+    let count = HumanCount(rows.len() as u64);
+    let mut differences =
+        (1_u64..).zip(rows).filter_map(|(number, row)| Some((number, difference(native, &python, row)?)));
+    Ok(tokio::task::block_in_place(|| match differences.next() {
+        None => Check::passed(ENGINES, format!("the native engine and Python agree on {count} rows")),
+        Some((number, first)) => {
+            let differing = HumanCount(1 + differences.count() as u64);
+            Check::failed(
+                ENGINES,
+                format!(
+                    "the native engine and Python differ on {differing} of {count} rows. In row {number}, {first}"
+                ),
+            )
+        }
+    }))
+}
+
+fn difference(native: &LocalScorer, python: &LocalScorer, row: Vec<Tensor>) -> Option<String> {
+    match (native.run(row.clone()), python.run(row)) {
+        (Ok(found), Ok(expected)) => {
+            let (output, _) =
+                found.iter().zip(&expected).find(|(found, expected)| !agree(found, expected))?;
+            Some(format!("'{}' has other values", output.name))
+        }
+        (Err(_), Err(_)) => None,
+        (Err(error), Ok(_)) => Some(format!("only the native engine refuses: {error}")),
+        // Its message may quote a logged row.
+        (Ok(_), Err(_)) => Some("only Python refuses".to_owned()),
+    }
+}
+
+fn agree(found: &Tensor, expected: &Tensor) -> bool {
+    let are_close = |data_type, bytes| {
+        let mut pairs = found.raw.chunks(bytes).zip(expected.raw.chunks(bytes));
+        pairs.all(|(found, expected)| is_close(data_type, found, expected, TOLERANCE))
+    };
+    found.shape == expected.shape
+        && match expected.element {
+            Element::Fp32 => are_close(Element::Fp32, 4),
+            Element::Fp64 => are_close(Element::Fp64, 8),
+            _ => found.raw == expected.raw,
+        }
+}
