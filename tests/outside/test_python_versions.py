@@ -16,7 +16,7 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
-import runner_package  # noqa: F401 - it extends the path
+import runner_package
 from package_index import EDITABLE, Index
 from starling_runner import versions
 from starling_runner.environments import environments, package_lists
@@ -104,6 +104,16 @@ class SideBySide(unittest.TestCase):
         command = [BINARY, "run", logged / "model", "--from", folder / "rows.csv", "--to", "-"]
         scored = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, timeout=LIMIT_SECONDS)
         self.assertIn("3.12 1.6.1", scored.stdout)
+
+
+class Tracer(unittest.TestCase):
+    def test_own_code_is_traced_under_other_versions_of_python_and_numpy(self):
+        variables = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"} | {"END_SEED": "150"}
+        for python, *packages in ("3.10", "numpy<2", "pandas==2.1.4"), ("3.14", "pandas==3.1.2"):
+            command = ["uv", "run", "--no-project", f"--python={python}", *(f"--with={one}" for one in packages)]
+            command.append(runner_package.RUNNER.parent / "tests/test_tracer.py")
+            done = subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
+            self.assertEqual(done.returncode, 0, done.stderr)
 
 
 class WithUv(unittest.TestCase):

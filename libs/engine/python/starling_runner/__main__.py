@@ -1,6 +1,7 @@
 """Runs one model for a node, which has started this process: loads it, describes it, and answers run after run."""
 
 import gc
+import importlib.util
 import json
 import os
 import socket
@@ -11,6 +12,7 @@ from .environments import packages, writers
 from .loaders import hints, imports, misreads, models, outside_files, probabilities, trained, unused_files
 from .fingerprint import fingerprint
 from .loaded import Version
+from .loaders.independence import LIBRARIES
 from .serving.runs import Runs
 from .serving.wire import ANSWER, FAILED, Wire
 
@@ -126,11 +128,17 @@ def load(wire, order):
 
 def plan_of(runs, order):
     """None if no export is tried. The exporter needs numpy, which a model.py may lack."""
-    if not order["compile"]:
+    advises = order["tracing"] == "advise" and not LIBRARIES.isdisjoint(sys.modules)
+    if not order["compile"] and not advises:
         return None
-    from .export.export import export
+    if importlib.util.find_spec("numpy") is None:
+        return {"prevented": "it calls no fitted model"}
+    from .export.export import advise, export
 
-    return export(runs, order["kind"])
+    plan = export(runs, order["kind"], order["tracing"] == "compile") if order["compile"] else None
+    if advises and (plan is None or "prevented" in plan):
+        advise(runs, order["kind"])
+    return plan
 
 
 if __name__ == "__main__":

@@ -8,6 +8,7 @@ from . import versions
 from .loaders import hints
 
 CHARACTERS_MAX = 2048
+DECLINED = "the model has declined the request: "
 RUNNER = os.path.dirname(__file__)
 # The model lies beside this package.
 MODEL = os.path.join(os.path.dirname(RUNNER), "model", "")
@@ -86,7 +87,7 @@ def is_own_class(kind: type) -> bool:
 
 def declined_reply(error):
     """Like `reply`. The whole message is the model's own."""
-    description = f"the model has declined the request: {type(error).__name__}{place(error)}"
+    description = f"{DECLINED}{type(error).__name__}{place(error)}"
     return f"{description}\0{text_of(error)[:CHARACTERS_MAX] or description}".encode(errors="backslashreplace")
 
 

@@ -42,7 +42,7 @@ class Process:
         (folder / "tmp").mkdir()
         (folder / "version.json").write_text(json.dumps({"lowest_level": LEVEL, **version}))
         order = {"compile": False, "file": None, "steps": [], "of_installers": [], **order}
-        order = dict.fromkeys(["environments", "byte_code", "max_memory_bytes"]) | order
+        order = dict.fromkeys(["tracing", "environments", "byte_code", "max_memory_bytes"]) | order
         self.compiles = order["compile"]
         self.socket, theirs = socket.socketpair()
         self.socket.settimeout(WAIT_SECONDS)

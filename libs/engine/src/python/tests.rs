@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use starling_domain::FeatureLevel;
 use starling_domain::models::{TensorSpec, VersionSettings};
 use starling_reason::Reason;
 
@@ -275,4 +276,15 @@ fn what_keeps_a_model_from_being_loaded_is_told() {
     let reason =
         ModelSession::open(&runtime(), model.path(), &SessionOptions::INSPECTION).err().unwrap().to_string();
     assert!(reason.contains("config key `python`"), "{reason}");
+}
+
+#[test]
+fn a_push_that_requires_the_native_engine_waits_for_all_nodes_and_must_compile() {
+    let model = python_model(DOUBLES);
+    fs::write(model.path().join("starling.json"), r#"{"engine": "native"}"#).unwrap();
+    for (level, reason) in [(18, "upgrade all nodes first"), (19, "use --engine python")] {
+        let runtime = runtime_with_python().for_cluster_at(FeatureLevel::new(level));
+        let error = runtime.inspect(model.path(), &VersionSettings::default()).unwrap_err().to_string();
+        assert!(error.contains(reason), "{error}");
+    }
 }

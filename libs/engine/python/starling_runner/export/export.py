@@ -4,19 +4,24 @@ Only exact classes with known settings are exported. The engine then compares th
 that predicts otherwise than it is assumed here stays in Python.
 """
 
+import gc
 import io
 import json
 import os
+import time
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import redirect_stderr, redirect_stdout
+from dataclasses import replace
 from typing import Any
 
 import numpy
 
-from .. import versions
-from ..loaders.independence import predicting_steps
+from .. import errors, versions
+from ..loaded import Call
+from ..loaders.independence import LIBRARIES, package_of, predicting_steps
 from ..serving import answers, arrays
+from ..serving.forms import Named
 from ..serving.wire import MISSING_TEXT
 from . import (
     export_bayes,
@@ -35,13 +40,16 @@ from .export_inputs import Inputs
 from .export_mlflow import add_signature
 from .export_rows import Exporter, Rows
 from .export_wrappers import export_multi_output, export_voting
+from .own_code import OutOfTime, OwnCode
 from .plan_file import Exported, Output, Prevented, exact_class, other_class, part
+from .unread_inputs import unread_optional
 
 # The node looks for these beside the model's folder.
 PLAN_FILE = "model.plan"
 REFERENCE_FILE = "reference-rows.json"
 # The check compares every column of a preprocessor's result, on thousands of rows.
 TRANSFORMED_COLUMNS_MAX = 2048
+ADVICE_SECONDS = 2
 SEARCHES = {f"sklearn.{name}SearchCV" for name in ("Grid", "Randomized", "HalvingGrid", "HalvingRandom")}
 
 TIES_AT_THRESHOLDS = (
@@ -75,8 +83,46 @@ FILE_EXPORTERS: dict[str, Exporter] = {
 METHODS = {"label": "predict", "probabilities": "predict_proba"}
 
 
-def export(runs: Any, kind: str) -> dict[str, str]:
+def export(runs: Any, kind: str, traces: bool = False) -> dict[str, str]:
     """Writes the plan, and returns the entry `plan` of the model's description."""
+    own_code = OwnCode(runs, export_estimator) if traces else None
+
+    def write() -> None:
+        plan, notes = plan_of(runs, kind, own_code)
+        plan_file.write(os.path.join(os.pardir, PLAN_FILE), plan)
+        write_reference_rows(runs.loaded.reference_rows)
+        ignored = [runs.inputs[index]["name"] for index in plan.get("ignored_inputs", ())]
+        runs.loaded = replace(runs.loaded, ignored=ignored)
+        for note in notes:
+            versions.warn(note)
+
+    reason = obstacle_to(write)
+    return {"prevented": reason} if reason else {"file": PLAN_FILE}
+
+
+def advise(runs: Any, kind: str) -> None:
+    """Tells the user who pushes own code whether `--engine native` would compile it."""
+    if runs.loaded.is_stateless or not has_predictor():
+        return
+    own_code = OwnCode(runs, export_estimator, time.monotonic() + ADVICE_SECONDS)
+    try:
+        reason = obstacle_to(lambda: plan_of(runs, kind, own_code))
+    except OutOfTime:
+        return
+    if not reason:
+        versions.warn(
+            "Its code can be compiled, which is usually several times faster; push it with `--engine native`."
+        )
+    elif own_code.is_met or kind == "code":
+        versions.warn(f"`--engine native` would not compile its code, because {reason}.")
+
+
+def has_predictor() -> bool:
+    """Whether the process holds a model of a library that compiles. Code around a network needs no advice."""
+    return any(package_of(kind) in LIBRARIES and hasattr(kind, "predict") for kind in set(map(type, gc.get_objects())))
+
+
+def obstacle_to(attempt: Callable[[], object]) -> str | None:
     ignored = io.StringIO()
     try:
         with (
@@ -86,14 +132,15 @@ def export(runs: Any, kind: str) -> dict[str, str]:
             numpy.errstate(all="ignore"),
         ):
             warnings.simplefilter("ignore")
-            plan_file.write(os.path.join(os.pardir, PLAN_FILE), plan_of(runs, kind))
-            write_reference_rows(runs.loaded.reference_rows)
+            attempt()
     except Prevented as prevented:
-        return {"prevented": str(prevented)}
+        return str(prevented)
+    except OutOfTime:
+        raise
     except Exception as error:  # noqa: BLE001 - the model still runs in Python
         # The text of an error may quote the sample.
-        return {"prevented": f"exporting it failed with {type(error).__name__}"}
-    return {"file": PLAN_FILE}
+        return f"exporting it failed with {type(error).__name__}"
+    return None
 
 
 def write_reference_rows(tensors: Sequence[Any]) -> None:
@@ -108,24 +155,32 @@ def write_reference_rows(tensors: Sequence[Any]) -> None:
         json.dump([[cell(value) for value in row] for row in zip(*tensors, strict=True)], file)
 
 
-def plan_of(runs: Any, kind: str) -> dict[str, Any]:
+def plan_of(runs: Any, kind: str, own_code: OwnCode | None) -> tuple[dict[str, Any], list[str]]:
+    """Also returns the warnings for the user."""
     call = runs.loaded.call
+    if kind == "code" and (runs.loaded.parameters or runs.loaded.takes_any_parameter):
+        raise Prevented("its `predict` takes `params`")
+    if kind == "code" and not isinstance(runs.form, Named):
+        call = Call(runs.predict)
     if call is None:
         if kind == "mlflow":
             raise Prevented("it is an MLflow model with params, or with more than an estimator on a table or matrix")
         raise Prevented("it takes no plain table or matrix")
     for label in runs.loaded.misread:
         raise Prevented(f"its input '{label}' does not reach the categories that it has learned")
-    inputs = Inputs(runs, call)
+    inputs = Inputs(runs, call, own_code)
     library = call.library or (kind if kind in FILE_EXPORTERS else None)
     method = call.method if hasattr(call.model, call.method) or not hasattr(call.model, "transform") else "transform"
-    if method == "transform":
+    if kind == "code":
+        exported = inputs.tracer().function(call.model, Rows.of(inputs))
+    elif method == "transform":
         exported = export_preprocessor(call.model, Rows.of(inputs), runs.outputs)
     else:
         exported = export_estimator(call.model, Rows.of(inputs), library)
     if call.is_through_mlflow:
         add_signature(runs, inputs)
-    methods = {} if library else METHODS | {"output": method}
+    tracer = own_code.started if own_code else None
+    methods = {} if library or tracer and tracer.is_whole else METHODS | {"output": method}
     outputs = exported.outputs | {
         name: exported.outputs[one] for name, one in methods.items() if one in exported.outputs
     }
@@ -134,20 +189,24 @@ def plan_of(runs: Any, kind: str) -> dict[str, Any]:
         if not library and "probabilities" not in outputs:
             del outputs["label"]
         outputs = ended(call.ending, outputs, answer)
-    for warning in inputs.warnings:
-        versions.warn(warning)
+    if tracer and tracer.trace.dropped:
+        inputs.warnings.append(f"Compiled code prints and logs nothing, so it leaves out {tracer.trace.dropped}.")
     ignored = [place for place, spec in enumerate(runs.inputs) if spec["name"] in runs.loaded.ignored]
     further = {
         name: typed(exported.outputs[name], spec) for name, spec in runs.scores.items() if name in exported.outputs
     }
-    return {
-        "library": exported.library,
+    plan = {
+        "library": "Python" if tracer else exported.library,
         **inputs.shared_parts(),
         "members": exported.members,
         "outputs": [typed(outputs[spec["name"]], spec) for spec in runs.outputs],
         "further_scores": further,
         **({"ignored_inputs": ignored} if ignored else {}),
+        **({"own_code": tracer.header()} if tracer else {}),
     }
+    if tracer and not call.is_through_mlflow and not call.takes_records:
+        plan["ignored_inputs"] = unread_optional(runs, inputs, plan)
+    return plan, inputs.warnings
 
 
 def export_preprocessor(model: Any, rows: Rows, outputs: Sequence[dict[str, Any]]) -> Exported:
@@ -164,7 +223,16 @@ def export_estimator(model: Any, rows: Rows, library: str | None = None) -> Expo
     """`library` is set if the model, or its last step, is a booster's own file."""
     if library and type(model).__name__ != "Pipeline":
         return FILE_EXPORTERS[library](model, rows)
+    if rows.inputs.own_code and errors.is_own_class(type(model)):
+        exported: Exported = rows.inputs.tracer().model(model, rows)
+        return exported
     name = exact_class(model)
+    if (
+        name.startswith("catboost")
+        and rows.inputs.is_traced
+        and list(map(str, rows.labels)) not in ([], model.feature_names_)
+    ):
+        raise Prevented("it gets other columns than in training, or in another order")
     if name in SEARCHES:
         with part("its best estimator"):
             return export_estimator(model.best_estimator_, rows)
@@ -192,7 +260,7 @@ def typed(output: Output, spec: dict[str, Any]) -> dict[str, Any]:
         labels = arrays.tensor(output.labels)
         raw = [bytes(arrays.raw(labels[place : place + 1], datatype)) for place in range(len(labels))]
         return stored | {"labels": raw}
-    is_whole = any(step == "best" or isinstance(step, dict) and "above" in step for step in output.steps[-1:])
+    is_whole = any(plan_file.name_of(step) in ("best", "above", "slice") for step in output.steps[-1:])
     if datatype not in ("FP32", "FP64") and not (is_whole and datatype in ("INT32", "INT64")):
         raise Prevented(f"its output '{spec['name']}' has the type {datatype}")
     return stored | {"labels": None}

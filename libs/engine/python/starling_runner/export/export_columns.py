@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy
 
+from .. import errors
 from ..loaders.column_steps import ForColumns, Part
 from ..loaders.independence import predicting_steps
 from ..loaders.matrix_forms import is_form
@@ -31,6 +32,9 @@ def transformed(step: Any, rows: Rows) -> Rows:
         return rows
     if isinstance(step, ForColumns):
         return rows.after(step.transform, for_columns(step, rows))
+    if rows.inputs.own_code and has_own_code(step):
+        traced: Rows = rows.inputs.tracer().step(step, rows)
+        return traced
     name = exact_class(step)
     if name == "sklearn.Pipeline":
         return through_steps(predicting_steps(step), rows)
@@ -40,6 +44,13 @@ def transformed(step: Any, rows: Rows) -> Rows:
         # The export runs the steps again and again on the same rows.
         raise Prevented("it changes its input in place (`copy=False`)")
     return rows.after(step.transform, TRANSFORMERS[name](step, rows))
+
+
+def has_own_code(step: Any) -> bool:
+    if errors.is_own_class(type(step)):
+        return True
+    function = step.func if exact_class(step) == "sklearn.FunctionTransformer" else None
+    return function is not None and not is_form(function) and not isinstance(function, numpy.ufunc)
 
 
 def through_steps(steps: Sequence[tuple[str, Any]], rows: Rows) -> Rows:

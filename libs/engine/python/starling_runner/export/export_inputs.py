@@ -2,7 +2,7 @@
 
 import itertools
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -12,6 +12,7 @@ from ..loaded import Call
 from ..loaders.features import Feature, narrowed_matrix, preparation
 from ..serving import arrays
 from ..serving.wire import MISSING_TEXT
+from .own_code import OwnCode
 from .plan_file import Prevented, Step, name_of
 
 KINDS = {"bytes": "bytes", "json": "JSON", "datetime": "dates", "date": "dates", "duration": "durations"}
@@ -76,8 +77,15 @@ class AddedColumn:
 class Inputs:
     """The input columns of a model, and the parts of the plan that read them."""
 
-    def __init__(self, runs: Any, call: Call) -> None:
+    def __init__(self, runs: Any, call: Call, own_code: OwnCode | None = None) -> None:
         self.call = call
+        # None unless own code is to be compiled.
+        self.own_code = own_code
+        # The engine has no columns for the texts that own code makes. For the stand-in of each, this function adds a
+        # column with the index of the text among some keys.
+        self.text_slots: dict[int, Callable[[Sequence[str]], int]] = {}
+        # The keys of all lookups on each column.
+        self.keys: dict[int, list[Any]] = {}
         self.lookups: list[dict[str, Any]] = []
         self.lookup_places: dict[str, int] = {}
         self.vectorizers: dict[Vectorizer, int] = {}
@@ -105,6 +113,15 @@ class Inputs:
                 raise Prevented(f"its input '{column.label}' has the type {column.dtype.name} of pandas")
         # A row that the model is known to accept, with a tensor for each column.
         self.first_row = [text_tensor(tensor[:1]) if tensor.dtype.kind == "O" else tensor[:1] for tensor in tensors]
+
+    def tracer(self) -> Any:
+        if self.own_code is None:
+            raise Prevented("it has own code")
+        return self.own_code.tracer(self)
+
+    @property
+    def is_traced(self) -> bool:
+        return bool(self.own_code and self.own_code.started)
 
     def values(self) -> list[Value]:
         """The columns as the model gets them."""
@@ -174,6 +191,10 @@ class Inputs:
         return numpy.where(numpy.isnan(tensor), numpy.nan, flags.astype(object)) if numpy.isnan(tensor).any() else flags
 
     def add(self, lookup: dict[str, Any]) -> int:
+        [keys] = lookup["keys"].values()
+        self.keys.setdefault(lookup["column"], []).extend(keys)
+        if slots := self.text_slots.get(lookup["column"]):
+            lookup = lookup | {"column": slots(keys), "keys": {"numbers": list(map(float, range(len(keys))))}}
         if self.is_single(lookup["column"]):
             lookup = lookup | {"is_single": True}
         place = self.lookup_places.setdefault(json.dumps(lookup, sort_keys=True), len(self.lookups))
@@ -193,15 +214,15 @@ class Inputs:
         added = AddedColumn(numpy.dtype("f8"), self.input_of(values[0].column), is_projected=True)
         return [Value(self.add_column(added)) for _ in bases]
 
-    def compute(self, operation: Step, *operands: Value | float, dtype: Any = "f8") -> Value:
-        """Adds an expression, unless the plan has an equal one. `dtype` describes the result, and rounds nothing."""
+    def compute(self, operation: Step, *operands: Value | float, dtype: Any = "f8", is_shared: bool = True) -> Value:
+        """Adds an expression, unless it may share an equal one. `dtype` describes the result, and rounds nothing."""
         values = [operand for operand in operands if isinstance(operand, Value)]
         if any(value.term for value in values):
             raise Prevented("it computes with the terms of a text")
         stored = [
             {"block": self.blocks([one])[0]} if isinstance(one, Value) else {"constant": float(one)} for one in operands
         ]
-        key = repr((operation, stored, numpy.dtype(dtype)))
+        key = repr((operation, stored, numpy.dtype(dtype), is_shared or len(self.added)))
         if key not in self.expression_columns:
             if len(self.expression_columns) == EXPRESSIONS_MAX:
                 raise Prevented(f"it computes more than {EXPRESSIONS_MAX} columns")

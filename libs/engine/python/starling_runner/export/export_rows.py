@@ -29,6 +29,8 @@ class Rows:
     replay: Callable[[Varied], Any] | None = None
     # The columns that the replay can vary. None stands for the inputs.
     variable: Collection[int] | None = None
+    # Whether they are exactly what own code has returned.
+    is_of_own_code: bool = False
 
     @classmethod
     def of(cls, inputs: Inputs) -> "Rows":
@@ -127,6 +129,10 @@ class Rows:
                 raise Prevented(f"it accepts a missing value in the boolean {name} only if all rows have one")
             return value
 
+        if self.inputs.is_traced:
+            for dtype in self.example.dtypes if self.labels else [self.example.dtype]:
+                if dtype.kind == "O":
+                    raise Prevented("it gets categories from own code, or a column that may hold objects")
         return replace(self, values=list(itertools.starmap(read, enumerate(self.values)))) if self.labels else self
 
     def codes(self, value: Value) -> Value:
@@ -140,7 +146,7 @@ class Rows:
         return export_lookups.encoded(self.inputs, [encoding], encode)[0][0]
 
     def holds_numbers(self, value: Value) -> bool:
-        if value.table or self.inputs.is_computed(value):
+        if value.table or self.inputs.is_computed(value) and value.column not in self.inputs.text_slots:
             return not value.may_be_text
         is_plain = not self.inputs.is_text(value.column) and self.inputs.categories(value.column) is None
         return is_plain and not value.may_be_text
@@ -193,8 +199,7 @@ class Rows:
             raise Prevented("it encodes a column that an earlier step has computed")
         if value.table and value.column in self.variable_columns:
             # It encodes the result of an earlier encoder, so the categories of the input are those of that one.
-            earlier = (lookup["keys"] for lookup in self.inputs.lookups if lookup["column"] == value.column)
-            return [key for keys in earlier for listed in keys.values() for key in listed]
+            return list(self.inputs.keys[value.column])
         if not all(name_of(op) in IMPUTING for op in value.ops):
             raise Prevented("it encodes a column that an earlier step has scaled")
         return learned

@@ -1,0 +1,69 @@
+"""Finds the syntax tree of a function of the model."""
+
+import ast
+import functools
+import os
+from collections.abc import Iterator
+from types import CodeType, FunctionType
+from typing import Any
+
+from ... import errors
+from .cells import require
+
+Definition = ast.FunctionDef | ast.Lambda
+
+
+def is_own(function: Any) -> bool:
+    return type(function) is FunctionType and os.path.abspath(function.__code__.co_filename).startswith(errors.MODEL)
+
+
+def codes_in(code: CodeType) -> Iterator[CodeType]:
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from codes_in(constant)
+
+
+@functools.cache
+def parsed(file: str) -> tuple[list[Definition], list[CodeType]]:
+    with open(file, "rb") as source:
+        text = source.read()
+    definitions = [node for node in ast.walk(ast.parse(text)) if isinstance(node, Definition)]
+    return definitions, list(codes_in(compile(text, file, "exec", dont_inherit=True)))
+
+
+@functools.cache
+def definition_of(file: str, code: CodeType) -> Definition:
+    def matches(node: Definition) -> bool:
+        first = min(one.lineno for one in (node, *getattr(node, "decorator_list", ())))
+        return first == code.co_firstlineno and getattr(node, "name", "<lambda>") == code.co_name
+
+    require(os.path.isfile(file), f"calls `{code.co_name}`, whose source is not among its files")
+    definitions, codes = parsed(file)
+    require(code in codes, f"calls `{code.co_name}`, whose source differs from the code that was loaded")
+    found = list(filter(matches, definitions))
+    require(len(found) == 1, f"calls `{code.co_name}`, which is asynchronous or shares its line with another function")
+    return found[0]
+
+
+@functools.cache
+def assigned_names(node: ast.AST) -> frozenset[str]:
+    """The variables that the code inside a node binds, apart from those of inner functions and comprehensions."""
+    names: set[str] = set()
+    for child in ast.iter_child_nodes(node):
+        require(not isinstance(child, ast.Yield | ast.YieldFrom), "calls a generator function")
+        if isinstance(child, ast.Name) and not isinstance(child.ctx, ast.Load):
+            names.add(child.id)
+        elif isinstance(child, ast.alias):
+            names.add(child.asname or child.name.partition(".")[0])
+        elif name := getattr(child, "name", None):
+            names.add(name)
+        if not isinstance(child, Definition | ast.comprehension):
+            names |= assigned_names(child)
+    return frozenset(names)
+
+
+@functools.cache
+def outer_names(node: ast.AST) -> frozenset[str]:
+    declarations = (one for one in ast.walk(node) if isinstance(one, ast.Global | ast.Nonlocal))
+    return frozenset(name for one in declarations for name in one.names)
