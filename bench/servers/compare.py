@@ -23,12 +23,16 @@ RIVALS = ["fastapi", "onnx", "mlserver", "bentoml", "mlflow"]
 # Rows in each request, and connections.
 POINTS = {"1x1": (1, 1), "1x32": (1, 32), "100x4": (100, 4)}
 STARLING, TWO_INSTANCES, LOADED_BUSY = "Starling", "Starling, `--instances 2`", "Starling, loaded while busy"
+NATIVE = "Starling, `--engine native`"
 TARGETS = {
     ("pipeline", "100x4", STARLING, "FastAPI with ONNX Runtime"): 3.5,
     ("pipeline", "1x1", STARLING, "FastAPI with ONNX Runtime"): 2.6,
     ("pandas", "100x4", STARLING, "FastAPI"): 0.85,
     ("pandas", "100x4", TWO_INSTANCES, "FastAPI"): 1.3,
     ("pandas", "1x1", STARLING, "FastAPI"): 0.95,
+    ("pandas", "1x1", NATIVE, STARLING): 10,
+    ("pandas", "1x32", NATIVE, STARLING): 4,
+    ("pandas", "100x4", NATIVE, STARLING): 8,
     ("tfidf", "100x4", STARLING, "FastAPI"): 1.1,
     ("tfidf", "1x1", STARLING, "FastAPI"): 1.0,
 }
@@ -70,7 +74,7 @@ def report(model: str, point: str, rates: dict[Server, list[float]]) -> None:
         for other in rates
         if (ours.name == STARLING and not other.name.startswith(STARLING))
         or (ours.name == TWO_INSTANCES and other.name == "FastAPI")
-        or (ours.name == LOADED_BUSY and other.name == STARLING)
+        or (ours.name in (LOADED_BUSY, NATIVE) and other.name == STARLING)
     ]
     for ours, other in pairs:
         ratios = sorted(a / b if b else float("inf") for a, b in zip(rates[ours], rates[other], strict=True))
@@ -98,8 +102,8 @@ def main() -> None:
     options = parser.parse_args()
     if unknown := set(options.only) - {*choices, "none"}:
         parser.error(f"--only does not know {', '.join(unknown)}; it takes {', '.join(choices)} and none")
-    if "none" in options.only and not options.busy:
-        parser.error("`--only none` leaves nothing to compare with; add --busy")
+    if "none" in options.only and "pandas" not in options.only and not options.busy:
+        parser.error("`--only none` leaves nothing to compare with; add pandas or --busy")
     rounds, seconds = (1, 1) if options.quick else (options.rounds, 2)
     # The servers are ended while the stack unwinds.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
@@ -117,6 +121,7 @@ def main() -> None:
             servers = [launcher.starling(STARLING)]
             if model == "pandas":
                 servers.append(launcher.starling(TWO_INSTANCES, "--instances", "2"))
+                servers.append(launcher.starling(NATIVE, "--engine", "native"))
             if options.busy:
                 servers.append(launcher.starling(LOADED_BUSY, is_busy=True))
             for rival in [] if "none" in options.only else chosen(RIVALS):
