@@ -101,7 +101,9 @@ mod tests {
     use rand::{Rng, SeedableRng};
     use starling_domain::RolloutCommand;
     use starling_domain::rollouts::learning::RewardSum;
-    use starling_domain::rollouts::spec::{Bandit, Experiment, Micro, Millis, Reward, Strategy};
+    use starling_domain::rollouts::spec::{
+        Bandit, Experiment, Guardrail, MaxDrop, Micro, Millis, Reward, Strategy,
+    };
 
     use super::super::experiment_analysis::{RunningPValues, analyze};
     use super::super::testing::ppm;
@@ -109,7 +111,6 @@ mod tests {
         CANDIDATE, STABLE, World, bandit, conversions, experiment, spec, zeroes_and_ones,
     };
     use super::*;
-    use starling_domain::rollouts::spec::{Guardrail, MaxDrop};
 
     /// A click may take ten minutes, so a slice is two and a half minutes long.
     const MISSING: MissingReward = MissingReward { after: Millis::from_secs(600), value: Micro(0) };

@@ -1,10 +1,13 @@
 //! From feature level 18 on, a version stores the classes of its outputs.
 
 use starling_domain::codec::{decode_state, encode_state};
-use starling_domain::models::{OutputClasses, Pick};
+use starling_domain::models::{OutputClasses, Pick, VersionSettings};
+use starling_domain::rollouts::spec::Strategy;
 use starling_domain::{Command, Event, ModelCommand, ModelEvent, Ordinal, Rejection, State};
 
-use crate::log::{Log, join, model, raise, register};
+use crate::log::{Log, join, mark_ready, model, raise, register, register_with, signature};
+use crate::plans::{canary, start, version};
+use crate::rollouts::new_inputs::at_level;
 
 fn picked(width: u32) -> Vec<OutputClasses> {
     vec![OutputClasses {
@@ -57,4 +60,29 @@ fn the_first_classes_stay_unless_later_ones_know_their_width() {
     let long = OutputClasses { classes: vec!["x".repeat(1 << 20)], ..OutputClasses::default() };
     assert!(matches!(log.refuse(set(vec![long])), Rejection::LimitReached { .. }));
     assert!(matches!(log_at(17).refuse(set(picked(2))), Rejection::FeatureNotEnabled { .. }));
+}
+
+#[test]
+fn an_output_can_gain_a_column_from_level_19_if_its_classes_have_names() {
+    let starts = |level, is_named| {
+        let mut log = at_level(level);
+        let mut wider = signature();
+        wider.outputs[1].shape = vec![-1, 11];
+        log.accept(register_with("digits", Some("wider"), 9, VersionSettings::default(), wider));
+        log.accept(mark_ready("digits", 4));
+        if is_named {
+            let classes = (0..10).map(|digit| digit.to_string()).collect();
+            log.accept(set(vec![OutputClasses {
+                output: "p".into(),
+                width: 10,
+                classes,
+                ..OutputClasses::default()
+            }]));
+        }
+        let mut plan = canary();
+        let Strategy::Canary { to, .. } = &mut plan.strategy else { unreachable!() };
+        *to = version("wider");
+        log.apply(start("trial", plan)).1.is_ok()
+    };
+    assert_eq!([starts(18, true), starts(19, false), starts(19, true)], [false, false, true]);
 }

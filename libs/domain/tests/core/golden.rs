@@ -532,6 +532,7 @@ fn all_commands() -> impl Iterator<Item = (String, Command)> {
         .chain(handovers::commands())
         .chain(standings::commands())
         .chain(crate::rollouts::quality::commands())
+        .chain(crate::rollouts::rare_events::commands())
 }
 
 fn all_events() -> impl Iterator<Item = (String, Event)> {
@@ -551,6 +552,7 @@ fn all_events() -> impl Iterator<Item = (String, Event)> {
         .chain(handovers::events())
         .chain(standings::events())
         .chain(crate::rollouts::quality::events())
+        .chain(crate::rollouts::rare_events::events())
 }
 
 fn all_outcomes() -> impl Iterator<Item = (String, Outcome)> {
@@ -583,6 +585,7 @@ fn states() -> Vec<(&'static str, State)> {
         ("state-0601-v21", packages::full_state()),
         ("state-0601-v22", handovers::full_state()),
         ("state-0601-v23", crate::classes::full_state()),
+        ("state-0601-v24", crate::rollouts::rare_events::full_state()),
     ]
 }
 

@@ -10,6 +10,7 @@ pub mod new_inputs;
 mod owning;
 pub mod quality;
 mod quarantining;
+pub mod rare_events;
 mod refused_plans;
 mod retiring;
 mod stages;

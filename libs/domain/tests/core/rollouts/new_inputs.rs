@@ -31,7 +31,7 @@ pub fn full_state() -> State {
     log.state
 }
 
-fn at_level(level: u32) -> Log {
+pub fn at_level(level: u32) -> Log {
     let mut log = Log::for_rollouts();
     log.accept(join(1, level));
     log.accept(raise(level));
