@@ -36,6 +36,8 @@ pub struct LoginArgs {
 
 pub async fn run(args: LoginArgs) -> Result<(), CliError> {
     let LoginArgs { server, ca } = args;
+    let ca =
+        ca.or_else(|| std::env::var_os("STARLING_CA").filter(|file| !file.is_empty()).map(PathBuf::from));
     let server = server.trim_end_matches('/').to_owned();
     let secrets = secrets()?;
     let token = match token()? {
