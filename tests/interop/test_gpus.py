@@ -448,6 +448,15 @@ class Chains(WithGpus):
         self.assertNotIn("trt_engine_cache_path", self.options())
         self.assert_fails(node.attempt("model", "push", "half", net, net, "--fp16"), "fp16")
 
+    def test_trees_after_a_network_run_on_the_cpu(self):
+        node, trees = self.gpu_node("cuda:0,cpu"), ROOT / "tests/models/trees/trees.onnx"
+        node.serve("trees", "v1", trees)
+        width = json.loads(node.ask("GET", "/v2/models/trees")[2])["inputs"][0]["shape"][1]
+        net, rows = network(self.folder / "net.onnx", 3, width), [[1, 2, 3]]
+        node.serve("m", "v1", net, trees)
+        self.assertEqual(self.predict(node, rows), self.predict(node, through(net, rows).tolist(), "trees"))
+        self.assertEqual(self.noted("sessions").count("cuda:0"), 1)
+
     def test_a_network_after_python_uses_the_gpu_whose_failure_is_no_bad_row(self):
         self.enterContext(mock.patch.dict(os.environ, STARLING_PYTHON_ENV="PYTHONPATH"))
         node, net = self.gpu_node("cuda:0,cpu"), network(self.folder / "net.onnx", 3, 2)

@@ -13,6 +13,8 @@ use super::{ChainSession, OpenPart, PicklesInChain, in_step, pickles};
 use crate::bundle::{BundleError, ChainPart, ModelKind, chain_parts};
 use crate::devices::Device;
 use crate::gpu::gpu_options::GpuOptions;
+use crate::native::onnx::ENSEMBLE;
+use crate::onnx::onnx_messages::has_operator;
 use crate::onnx::onnx_session::without_path;
 use crate::run_error::RunError;
 use crate::session::{ModelSession, RunOutput};
@@ -160,9 +162,12 @@ fn with_registered_ends(runtime: &EngineContext, is_first: bool, is_last: bool) 
     runtime.clone().with_registered(Arc::new(signature))
 }
 
-/// TensorRT's profile would need registered shapes, so networks use CUDA.
+/// TensorRT's profile would need registered shapes, so networks use CUDA. That has no kernels for trees. Blocking.
 fn device_of(part: &ChainPart, of_version: Device) -> Device {
-    let is_network = matches!(part.kind, ModelKind::Onnx | ModelKind::Text);
+    let is_network = match part.kind {
+        ModelKind::Onnx => !has_operator(&part.path, ENSEMBLE),
+        kind => kind == ModelKind::Text,
+    };
     of_version.gpu_number().filter(|_| is_network).map_or(Device::Cpu, Device::Cuda)
 }
 
