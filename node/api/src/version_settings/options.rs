@@ -41,8 +41,9 @@ pub struct ModelOptions {
     #[arg(long, value_parser = word::<Engine>())]
     #[serde(skip)]
     pub(super) engine: Option<Word<Engine>>,
-    /// For preprocessing and a model that were pickled separately: their files in the model's folder, in the order in
-    /// which they run, such as scaler.pkl,model.pkl. FILE#KEY names an entry of a dict or tuple, FILE@A+B the columns of a step, and threshold=0.3 a threshold
+    /// For a model in several parts: its pickles, ONNX files, text models and compiled files in the model's folder, in the order in
+    /// which they run, such as scaler.pkl,net.onnx. FILE#KEY names an entry of a dict or tuple or an output of a network, FILE@A+B
+    /// the columns of a step, and threshold=0.3 a threshold
     #[arg(long, value_name = "FILES", value_delimiter = ',', value_parser = column)]
     steps: Option<Vec<String>>,
     /// For a model that takes one matrix: names for its columns, in order, such as age,income,tenure
