@@ -363,6 +363,8 @@ class Client(unittest.TestCase):
             (project / "model.pkl").write_bytes(cloudpickle.dumps(SimpleNamespace(predict=notebook["predict"])))
             node.run("release", "inherits", project, *flags)
         self.assertEqual(cluster.predict("inherits", {"visits": 3}, version="v2").output.tolist(), [6])
+        described = " ".join(node.run("describe", "model", "inherits").split())
+        self.assertIn("because it is a pickled Python function", described)
 
     def test_a_notebooks_code_and_the_projects_modules_go_along_and_nothing_else(self):
         project = folder / "project"

@@ -9,6 +9,7 @@ import json
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from types import SimpleNamespace
 from typing import Any
 
 import numpy
@@ -91,6 +92,9 @@ def exact_class(model: Any) -> str:
 
 def other_class(model: Any) -> Prevented:
     kind = type(model)
+    # The client wraps a function in one.
+    if kind is SimpleNamespace:
+        return Prevented("it is a pickled Python function")
     module = "" if package_of(kind) in LIBRARIES else f"{kind.__module__}."
     return Prevented(f"it is of the class {module}{kind.__name__}")
 
