@@ -1,12 +1,16 @@
 """ONNX files, text models and compiled files as steps. The expected answers are those of the libraries, called in turn."""
 
+import importlib
 import json
 import os
 import pickle
 import shutil
 import signal
+import subprocess
+import sys
 import unittest
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import numpy as np
 import pandas as pd
@@ -16,8 +20,10 @@ from chain_cases import EMBEDDER, graph, network, texts, through
 from native_cases import BINARY, COMPLETE, NAMES, NativeTest, as_written, outputs_of
 from sampling import sampled
 from sklearn.cluster import KMeans
+from sklearn.compose import make_column_transformer
 from sklearn.linear_model import LogisticRegression
-from sklearn.preprocessing import LabelEncoder, StandardScaler
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import FunctionTransformer, LabelEncoder, OneHotEncoder, SplineTransformer, StandardScaler
 
 from node import Node, eventually
 
@@ -25,6 +31,12 @@ TABLE = COMPLETE[["age", "net income", "visits"]].astype(float)
 MATRIX = TABLE.to_numpy("float32")
 SCALER = StandardScaler().fit(TABLE)
 TEXTS = pd.DataFrame({"text": texts(60)})
+HALVING = """
+def halve(rows):
+    if (rows["age"] > 500).any():
+        raise RuntimeError("too old")
+    return rows / 2
+"""
 
 
 class ChainTest(NativeTest):
@@ -120,6 +132,7 @@ class WithoutPickles(ChainTest):
             ([self.files / "notes.txt"], "a model.py can combine"),
             ([fits, "--pooling", "cls"], "models that read texts"),
             ([fits, "--engine", "python"], "only to pickles"),
+            ([fits, "--engine", "native"], "only to pickles"),
         ]:
             with self.subTest(reason):
                 self.assertIn(reason, self.refusal(self.net, *arguments))
@@ -227,6 +240,43 @@ class WithPickles(ChainTest):
         self.node.run("release", self.name, scaler, self.net)
         self.assertEqual(len(json.loads(self.node.run("get", "versions", self.name, "-o", "json"))), 1)
 
+    def test_a_compilable_preprocessor_before_a_network_leaves_no_python_process(self):
+        node = Node()
+        self.addCleanup(node.stop)
+        table = TABLE.assign(group=NAMES)
+        columns = make_column_transformer((StandardScaler(), list(TABLE)), (OneHotEncoder(), ["group"])).fit(table)
+        features = columns.transform(table)
+        net = network(self.net, features.shape[1], 2)
+        printed = self.pushed(self.pickled(columns), net, node=node)
+        self.assertRegex(printed, r"model.pkl: native engine \(equal to .*; then net.onnx: ONNX Runtime")
+        children = ["pgrep", "--parent", str(node.process_id())]
+        eventually(
+            "Python has ended", lambda: subprocess.run(children, capture_output=True, check=False).returncode == 1
+        )
+        self.assert_close(self.answer(self.name, table, node), {"y": through(net, features)})
+
+    def test_a_compiled_preprocessor_runs_on_a_node_without_python(self):
+        self.node.run("model", "compile", self.pickled(SCALER), "-o", compiled := self.files / "scaler.starling")
+        node = Node("--python", shutil.which("false"))
+        self.addCleanup(node.stop)
+        self.pushed(compiled, self.net, node=node)
+        self.assert_close(self.answer(self.name, TABLE, node), {"y": through(self.net, SCALER.transform(TABLE))})
+
+    def test_own_code_before_a_network_compiles_on_request(self):
+        (self.files / "halving.py").write_text(HALVING)
+        with mock.patch.object(sys, "path", [str(self.files), *sys.path]):
+            halve = importlib.import_module("halving").halve
+        steps = make_pipeline(FunctionTransformer(halve), StandardScaler()).fit(TABLE)
+        self.pickled(steps)
+        for flags, engine in [([], "Python"), (["--engine", "native"], "native engine (")]:
+            self.assertIn(f"model.pkl: {engine}", self.pushed(self.files, "--steps", "model.pkl,net.onnx", *flags))
+            self.assert_close(self.answer(self.name, TABLE), {"y": through(self.net, steps.transform(TABLE))})
+        TABLE[:3].assign(age=[501, *TABLE.age[1:3]]).to_csv(table := self.folder / "halved.csv", index=False)
+        model = [self.files, "--steps", "model.pkl,net.onnx", "--engine", "native"]
+        scored = self.run_locally(model, table, "--quarantine", self.folder / "old.ndjson")
+        self.assert_close(scored, {"y": through(self.net, steps.transform(TABLE[1:3]))})
+        self.assertIn("the native engine and Python agree on 3 rows", self.node.run("ci", *model, "--requests", table))
+
     def test_a_step_that_can_also_predict_transforms_as_in_a_pipeline(self):
         clusters = KMeans(3, random_state=0).fit(TABLE)
         self.pushed(self.pickled(clusters), self.net)
@@ -245,6 +295,9 @@ class WithPickles(ChainTest):
         scaler, model = self.pickled(SCALER, "scaler.pkl"), self.pickled(self.classifier)
         of_target = self.pickled(StandardScaler().fit(self.features), "target.pkl")
         self.assertIn("`inverse_transform`", self.refusal(self.net, of_target))
+        splines = self.pickled(SplineTransformer().fit(TABLE), "splines.pkl")
+        refusal = self.refusal(splines, network(self.files / "wide.onnx", 21, 2), "--engine", "native")
+        self.assertIn("does not compile, because it is of the class SplineTransformer; change that", refusal)
         self.assertIn("must follow each other", self.refusal(scaler, self.net, model))
         self.assertIn("--classes", self.refusal(self.net, self.pickled(LabelEncoder().fit(NAMES), "labels.pkl")))
         self.assertIn("can only follow a pickled model", self.refusal(self.net, "threshold=0.5"))
@@ -350,7 +403,8 @@ class Drawn(ChainTest):
             table.head().to_parquet(sample := self.files / "rows.parquet")
             for flags in ([], ["--engine", "python"]):
                 with self.subTest(seed=seed, flags=flags):
-                    self.pushed(self.pickled(model[:-1]), self.net, "--sample", sample, *flags)
+                    printed = self.pushed(self.pickled(model[:-1]), self.net, "--sample", sample, *flags)
+                    self.assertIn("model.pkl: Python" if flags else "model.pkl: native engine (", printed)
                     self.assert_close(self.answer(self.name, as_written(table)), {"y": through(self.net, features)})
                     self.node.run("model", "delete", self.name)
 

@@ -65,6 +65,7 @@ pub struct LocalModel {
     /// Whether the version has the option `outputs`, of which `trees` knows nothing.
     pub maps_outputs: bool,
     keeps_lists: bool,
+    has_compiled_code: bool,
     engine_note: Option<String>,
     warnings: Vec<String>,
     /// See [`Self::left_out_notice`].
@@ -192,6 +193,7 @@ impl LocalModel {
             warnings.push(WITHOUT_EFFECT.to_owned());
         }
         let keeps_lists = first.keeps_lists();
+        let has_compiled_code = first.has_compiled_code();
         idle.push(first);
         Ok(Self {
             name: path.display().to_string(),
@@ -209,6 +211,7 @@ impl LocalModel {
             trees,
             maps_outputs,
             keeps_lists,
+            has_compiled_code,
             engine_note,
             warnings,
             left_out: Mutex::default(),
@@ -236,7 +239,7 @@ impl LocalModel {
 
     /// Whether the native engine runs code that was traced.
     pub fn has_compiled_code(&self) -> bool {
-        self.trees.as_ref().is_some_and(TreeSession::has_own_code)
+        self.has_compiled_code
     }
 
     /// See [`ModelSession::warnings`].
@@ -492,7 +495,8 @@ impl LocalModel {
         };
         session.fill(requests);
         let ran = session.run(&self.stop);
-        let runs_code = session.has_ended_in_process() || self.has_compiled_code() && !self.stop.has_ended();
+        let part = session.latest_part();
+        let runs_code = part.has_process() || part.has_compiled_code() && !self.stop.has_ended();
         let has_raised = ran.is_err() && runs_code && session.loss().is_none();
         let has_several_rows = requests.iter().map(|request| request.rows).sum::<usize>() > 1;
         let is_replaced = self.sessions.give_back(session);

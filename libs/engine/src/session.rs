@@ -288,7 +288,7 @@ impl ModelSession {
     }
 
     /// The pickles of a chain, or else this session.
-    fn python_part(&self) -> &Self {
+    pub(crate) fn python_part(&self) -> &Self {
         if let Engine::Chain(chain) = &self.engine { chain.pickles().unwrap_or(self) } else { self }
     }
 
@@ -654,10 +654,14 @@ impl ModelSession {
         self.process().is_some()
     }
 
-    /// Whether the last run has ended in Python, and not in another part of a chain.
-    pub(crate) fn has_ended_in_process(&self) -> bool {
-        let latest = if let Engine::Chain(chain) = &self.engine { &chain.latest().session } else { self };
-        latest.has_process()
+    /// The part of a chain in which the last run has ended, or else this session.
+    pub(crate) fn latest_part(&self) -> &Self {
+        if let Engine::Chain(chain) = &self.engine { &chain.latest().session } else { self }
+    }
+
+    /// Whether the native engine runs code that was traced. In a chain, only the pickles count.
+    pub(crate) fn has_compiled_code(&self) -> bool {
+        self.python_part().trees().is_some_and(TreeSession::has_own_code)
     }
 
     /// Whether it is the process of a saved model without the user's code, which keeps nothing between calls.

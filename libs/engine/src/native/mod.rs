@@ -73,6 +73,7 @@ pub(super) fn check_required(
             .to_owned()
             .into());
     }
+    let session = session.python_part();
     if session.trees().is_some() {
         return Ok(());
     }
@@ -86,7 +87,7 @@ pub(super) fn check_required(
 pub(super) fn check_requested_engine(path: &Path, kind: ModelKind) -> Result<(), String> {
     let own = if kind == ModelKind::Python { "python" } else { "onnxruntime" };
     match requested_engine(path) {
-        Some(engine) if engine == NATIVE && kind != ModelKind::Remote => Ok(()),
+        Some(engine) if engine == NATIVE && kind != ModelKind::Remote && !kind.is_chain() => Ok(()),
         Some(engine) if kind == ModelKind::Trees => {
             Err(format!("engine is '{engine}', and a compiled model runs only in the native engine"))
         }
