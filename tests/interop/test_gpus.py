@@ -36,8 +36,10 @@ def predict(rows):
     is_lost |= 1000 in rows["x"]
     if is_lost:
         raise RuntimeError("CUDA error: device-side assert triggered")
-    if -1 in rows["x"] or -2 in rows["x"]:
-        raise ValueError("unknown product 'CUDA'" if -1 in rows["x"] else "unknown product")
+    if -1 in rows["x"]:
+        raise ValueError("unknown product 'CUDA'")
+    if -2 in rows["x"]:
+        raise ValueError("unknown product")
     if 500 in rows["x"]:
         time.sleep(0.05)
     return {{"y": rows["x"] * 2}}
