@@ -45,9 +45,9 @@ impl ScoreCollector {
             return Err("not all labels are numbers".to_owned());
         }
         let rows = numbers.rows().ok_or_else(|| numbers.choose_a_column())?;
-        let errors = rows.zip(&labels).map(|(row, label)| row[numbers.width - 1] - label).collect();
+        let predictions = rows.map(|row| row[numbers.width - 1]).collect();
         Ok(Measurement {
-            value: LabelledSample::Numbers(NumberSample { labels, errors }).value(metric)?,
+            value: LabelledSample::Numbers(NumberSample { labels, predictions }).value(metric)?,
             notes,
         })
     }

@@ -49,12 +49,17 @@ impl LabelledSample {
         match (&mut self, other) {
             (Self::Classes(own), Self::Classes(other)) => own.give_worst(failed, other),
             (Self::Numbers(own), Self::Numbers(other)) => {
-                let scored =
-                    own.errors.iter().zip(failed).filter(|(_, failed)| !**failed).map(|(error, _)| error);
+                let scored = own
+                    .errors()
+                    .into_iter()
+                    .zip(failed)
+                    .filter(|(_, failed)| !**failed)
+                    .map(|(error, _)| error);
                 let largest =
-                    scored.chain(&other.errors).fold(0.0, |largest, error| error.abs().max(largest));
-                let errors = own.errors.iter_mut().zip(failed).filter(|(_, failed)| **failed);
-                errors.for_each(|(error, _)| *error = largest);
+                    scored.chain(other.errors()).fold(0.0, |largest, error| error.abs().max(largest));
+                for row in (0..failed.len()).filter(|row| failed[*row]) {
+                    own.predictions[row] = own.labels[row] + largest;
+                }
             }
             _ => {}
         }

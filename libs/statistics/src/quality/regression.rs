@@ -7,11 +7,14 @@ use super::{Metric, Units};
 #[derive(Debug, Clone)]
 pub struct NumberSample {
     pub labels: Vec<f64>,
-    /// Prediction minus label, for each row.
-    pub errors: Vec<f64>,
+    pub predictions: Vec<f64>,
 }
 
 impl NumberSample {
+    pub(super) fn errors(&self) -> Vec<f64> {
+        self.predictions.iter().zip(&self.labels).map(|(prediction, label)| prediction - label).collect()
+    }
+
     pub(super) fn require_denominator(&self, metric: Metric, units: &Units) -> Result<(), String> {
         match metric {
             Metric::Mape => {
@@ -27,9 +30,9 @@ impl NumberSample {
     /// `None` if the metric is not one for numbers.
     pub(super) fn linearized(&self, metric: Metric) -> Option<Linearized> {
         match metric {
-            Metric::Mae => Some(absolute(&self.errors)),
-            Metric::Rmse => Some(root_of_squares(&self.errors)),
-            Metric::Bias => Some(Linearized::mean(self.errors.iter().copied())),
+            Metric::Mae => Some(absolute(&self.errors())),
+            Metric::Rmse => Some(root_of_squares(&self.errors())),
+            Metric::Bias => Some(Linearized::mean(self.errors().into_iter())),
             Metric::Mape => Some(self.ratio(|error, label| match label == 0.0 {
                 true => (0.0, 0.0),
                 false => ((error / label).abs(), 1.0),
@@ -46,7 +49,12 @@ impl NumberSample {
 
     /// The ratio of two sums. `parts` gives a row's part of each, from its error and its label.
     fn ratio(&self, parts: impl Fn(f64, f64) -> (f64, f64)) -> Linearized {
-        let rows = || self.errors.iter().zip(&self.labels).map(|(error, label)| parts(*error, *label));
+        let rows = || {
+            self.predictions
+                .iter()
+                .zip(&self.labels)
+                .map(|(prediction, label)| parts(prediction - label, *label))
+        };
         let (above, below) = rows().fold((0.0, 0.0), |sums, row| (sums.0 + row.0, sums.1 + row.1));
         let value = above / below;
         Linearized {

@@ -233,8 +233,9 @@ mod tests {
 
     /// The labels rise by `step` from 0.
     fn numbers(errors: &[f64], step: f64) -> LabelledSample {
-        let labels = (0..errors.len()).map(|row| row as f64 * step).collect();
-        LabelledSample::Numbers(NumberSample { labels, errors: errors.to_vec() })
+        let labels: Vec<f64> = (0..errors.len()).map(|row| row as f64 * step).collect();
+        let predictions = labels.iter().zip(errors).map(|(label, error)| label + error).collect();
+        LabelledSample::Numbers(NumberSample { labels, predictions })
     }
 
     const SCORES: [f64; 8] = [0.1, 0.2, 0.2, 0.4, 0.6, 0.7, 0.7, 0.9];

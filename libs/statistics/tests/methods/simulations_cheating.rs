@@ -96,16 +96,14 @@ fn classifiers(random: &mut StdRng, classes: usize, trick: Trick) -> ([LabelledS
 }
 
 fn regressors(random: &mut StdRng, trick: Trick) -> ([LabelledSample; 2], Vec<bool>) {
-    let labels = Vec::from_iter((0..ROWS).map(|_| random.random_range(10.0..30.0)));
+    let labels: Vec<f64> = (0..ROWS).map(|_| random.random_range(10.0..30.0)).collect();
     let errors = Vec::from_iter((0..ROWS).map(|_| 2.0 * normal(random)));
     let hard = errors.iter().map(|error| error.abs() > 2.5).collect();
-    let own = if trick == Trick::Constant {
-        labels.iter().map(|label| 20.0 - label).collect()
-    } else {
-        errors.clone()
-    };
+    let stable: Vec<f64> = labels.iter().zip(errors).map(|(label, error)| label + error).collect();
+    let own = if trick == Trick::Constant { vec![20.0; ROWS] } else { stable.clone() };
     (
-        [errors, own].map(|errors| LabelledSample::Numbers(NumberSample { labels: labels.clone(), errors })),
+        [stable, own]
+            .map(|predictions| LabelledSample::Numbers(NumberSample { labels: labels.clone(), predictions })),
         hard,
     )
 }
@@ -124,7 +122,7 @@ fn without(sample: LabelledSample, is_gone: &[bool]) -> LabelledSample {
         }),
         LabelledSample::Numbers(it) => LabelledSample::Numbers(NumberSample {
             labels: kept(&it.labels, is_gone),
-            errors: kept(&it.errors, is_gone),
+            predictions: kept(&it.predictions, is_gone),
         }),
     }
 }

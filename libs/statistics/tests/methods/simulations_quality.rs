@@ -70,8 +70,9 @@ pub fn regressors_with_noise(random: &mut StdRng, own: [(f64, f64); 2], rows: us
     let shared: Vec<f64> = (0..rows).map(|_| 2.0 * normal(random)).collect();
     let labels: Vec<f64> = (0..rows).map(|_| random.random_range(10.0..30.0)).collect();
     own.map(|(bias, noise)| {
-        let errors = shared.iter().map(|error| error + bias + noise * normal(random)).collect();
-        LabelledSample::Numbers(NumberSample { labels: labels.clone(), errors })
+        let errors = shared.iter().map(|error| error + bias + noise * normal(random));
+        let predictions = labels.iter().zip(errors).map(|(label, error)| label + error).collect();
+        LabelledSample::Numbers(NumberSample { labels: labels.clone(), predictions })
     })
 }
 
@@ -88,8 +89,11 @@ fn taken(sample: &LabelledSample, rows: &[usize]) -> LabelledSample {
         rows.iter().map(|row| all[*row]).collect()
     }
     match sample {
-        LabelledSample::Numbers(NumberSample { labels, errors }) => {
-            LabelledSample::Numbers(NumberSample { labels: of(labels, rows), errors: of(errors, rows) })
+        LabelledSample::Numbers(NumberSample { labels, predictions }) => {
+            LabelledSample::Numbers(NumberSample {
+                labels: of(labels, rows),
+                predictions: of(predictions, rows),
+            })
         }
         LabelledSample::Classes(sample) => LabelledSample::Classes(ClassSample {
             labels: of(&sample.labels, rows),

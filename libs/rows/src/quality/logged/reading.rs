@@ -518,8 +518,7 @@ impl<'a> QueryReader<'a> {
             |row: &LabelledRow| reading.score.map_or(0.0, |score| score.of(predictions.scores(row.index)));
         let Some(classifier) = &reading.classifier else {
             let labels: Vec<f64> = rows.clone().map(|row| self.number(row)).collect();
-            let errors = rows.zip(&labels).map(|(row, label)| score(row) - label).collect();
-            return LabelledSample::Numbers(NumberSample { labels, errors });
+            return LabelledSample::Numbers(NumberSample { labels, predictions: rows.map(score).collect() });
         };
         let by_class = |row: &LabelledRow, all: &mut Vec<f64>| {
             let start = all.len();

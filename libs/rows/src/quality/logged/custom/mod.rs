@@ -95,9 +95,11 @@ impl CustomMetrics {
             match sample {
                 LabelledSample::Classes(sample) => terms_of_classes(formula, sample, fields),
                 LabelledSample::Numbers(sample) => terms_of(formula, fields, |column, row| {
-                    Cell::Number(
-                        sample.labels[row] + if column == Column::Label { 0.0 } else { sample.errors[row] },
-                    )
+                    Cell::Number(if column == Column::Label {
+                        sample.labels[row]
+                    } else {
+                        sample.predictions[row]
+                    })
                 }),
             }
         };
