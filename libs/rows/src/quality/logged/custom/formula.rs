@@ -6,6 +6,7 @@ use datafusion::sql::sqlparser::ast::{
     BinaryOperator, Expr, FunctionArg, FunctionArgExpr, FunctionArguments, UnaryOperator, Value,
 };
 use starling_statistics::quality::RatioTerm;
+use starling_statistics::quality::class_names::are_same;
 
 use super::expression::{Cell, Column, Fault, Node};
 use crate::inference_log::condition::parse_expression;
@@ -39,6 +40,8 @@ pub struct Formula {
     /// Such as `inputs.amount`.
     pub(super) fields: Vec<String>,
     pub(super) columns: Vec<Column>,
+    /// The string literals.
+    strings: Vec<String>,
 }
 
 impl Formula {
@@ -63,7 +66,20 @@ impl Formula {
             }
             other => (aggregate("avg", other)?, None),
         };
-        Ok(Self { numerator, denominator, fields: translator.fields, columns: translator.columns })
+        Ok(Self {
+            numerator,
+            denominator,
+            fields: translator.fields,
+            columns: translator.columns,
+            strings: translator.strings,
+        })
+    }
+
+    /// Spells one of a version's `classes` as the SQL does. Otherwise a version with `Fraud` would never have `label = 'fraud'`.
+    pub(super) fn spell<'a>(&'a self, class: &'a str, classes: &[String]) -> &'a str {
+        let is_exact = self.strings.iter().any(|text| text == class);
+        let similar = self.strings.iter().find(|text| are_same(text, class) && !classes.contains(text));
+        similar.filter(|_| !is_exact).map_or(class, String::as_str)
     }
 
     pub(super) fn term(&self, row: &impl Fn(Column) -> Cell) -> Result<RatioTerm, Fault> {
@@ -104,6 +120,7 @@ fn not(operand: Node) -> Node {
 struct Translator {
     fields: Vec<String>,
     columns: Vec<Column>,
+    strings: Vec<String>,
     nodes: usize,
     depth: usize,
 }
@@ -140,7 +157,12 @@ impl Translator {
                 self.columns.push(column);
                 Node::Column(column)
             }
-            Expr::Value(literal) => return Ok(literal_of(&literal.value).map(Node::Literal)),
+            Expr::Value(literal) => {
+                if let Value::SingleQuotedString(text) = &literal.value {
+                    self.strings.push(text.clone());
+                }
+                return Ok(literal_of(&literal.value).map(Node::Literal));
+            }
             Expr::UnaryOp { op: UnaryOperator::Plus, expr } => self.node(expr)?,
             Expr::UnaryOp { op: UnaryOperator::Minus, expr } => {
                 Node::Unary(|number| -number, Box::new(self.node(expr)?))

@@ -126,8 +126,9 @@ fn terms_of_classes<'a>(
     };
     let numbers: Option<Vec<Cell>> =
         sample.classes.iter().map(|class| class.parse().ok().map(Cell::Number)).collect();
-    let classes = numbers
-        .unwrap_or_else(|| sample.classes.iter().map(|class| Cell::Text(class.as_str().into())).collect());
+    let classes = numbers.unwrap_or_else(|| {
+        sample.classes.iter().map(|class| Cell::Text(formula.spell(class, &sample.classes).into())).collect()
+    });
     let class = |index: u16| classes.get(usize::from(index)).cloned().unwrap_or(Cell::Null);
     terms_of(formula, fields, |column, row| match column {
         Column::Label => class(sample.labels[row]),
