@@ -289,7 +289,7 @@ pub(super) fn advice_on_classes(old: &Version, new: &Version) -> &'static str {
     };
     let differs = columns(old).zip(columns(new)).is_some_and(|(old, new)| old != new);
     if differs {
-        "; if the columns are classes, name them with --classes, and their number may change"
+        "; if the columns are classes, name them with --classes for each of these outputs, and their number may change"
     } else {
         ""
     }
