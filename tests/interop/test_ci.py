@@ -8,7 +8,11 @@ import unittest
 from pathlib import Path
 
 import numpy as np
+import pandas as pd
 import yaml
+from skl2onnx import to_onnx
+from sklearn import metrics
+from sklearn.linear_model import LinearRegression, LogisticRegression
 
 import onnx_file
 from node import BINARY, FETCHED_RUNTIME, HANG_SECONDS, MODELS, ROOT, Node
@@ -136,6 +140,56 @@ class Alone(unittest.TestCase):
         self.assertEqual(done.returncode, 0, done.stderr)
         self.assertRegex(done.stdout, r"(?m)^accuracy +passed +0\.8333 +at least 0\.8$")
         self.assertRegex((folder / "step").read_text(), "^digest=[0-9a-f]{64}\n$")
+
+
+class EqualToScikitLearn(unittest.TestCase):
+    RANDOM = np.random.default_rng(5)
+    FEATURES = RANDOM.normal(size=(200, 2)).astype(np.float32)
+    AMOUNTS = FEATURES @ [1.0, -0.5] + RANDOM.normal(size=200)
+
+    def assert_metrics(self, model, labels, minimums, maximums, *flags):
+        (folder / "fitted.onnx").write_bytes(model.SerializeToString())
+        pd.DataFrame(self.FEATURES, columns=["a", "b"]).assign(label=labels).to_csv(folder / "fitted.csv", index=False)
+        limits = [f"--min={name}={value - 0.01}" for name, value in minimums.items()]
+        limits += [f"--max={name}={value + 0.01}" for name, value in maximums.items()]
+        code, checks, report = ci("fitted.onnx", "--labels", "fitted.csv", *limits, *flags)
+        self.assertEqual(code, 0, report)
+        for name, value in (minimums | maximums).items():
+            self.assertAlmostEqual(checks[name]["value"], value, delta=1e-5, msg=name)
+
+    def test_classifiers_with_and_without_their_class_output(self):
+        for classes in [0, 1], [2, 5], ["stays", "leaves"], [0, 1, 2], [1, 2, 3], ["low", "medium", "high"]:
+            labels = np.array(classes)[np.digitize(self.AMOUNTS, [-0.5, 0.8][: len(classes) - 1])]
+            fitted = LogisticRegression().fit(self.FEATURES, labels)
+            scores = fitted.predict_proba(self.FEATURES)
+            truth = np.searchsorted(fitted.classes_, labels)
+            predicted = scores.argmax(axis=1)
+            average = "binary" if len(classes) == 2 else "macro"
+            if average == "binary":
+                scores = scores[:, 1]
+            minimums = {
+                "auc": metrics.roc_auc_score(truth, scores, multi_class="ovr"),
+                "averagePrecision": metrics.average_precision_score(truth, scores),
+                "accuracy": metrics.accuracy_score(truth, predicted),
+                "precision": metrics.precision_score(truth, predicted, average=average),
+                "recall": metrics.recall_score(truth, predicted, average=average),
+                "f1": metrics.f1_score(truth, predicted, average=average),
+            }
+            maximums = {"logLoss": metrics.log_loss(truth, scores), "brier": metrics.brier_score_loss(truth, scores)}
+            model = to_onnx(fitted, self.FEATURES[:1], options={"zipmap": False})
+            for flags in [], ["--score", "probabilities"]:
+                with self.subTest(classes=classes, flags=flags):
+                    self.assert_metrics(model, labels, minimums, maximums, *flags)
+
+    def test_a_regression_model(self):
+        fitted = LinearRegression().fit(self.FEATURES, self.AMOUNTS)
+        pair = self.AMOUNTS, fitted.predict(self.FEATURES)
+        maximums = {
+            "mae": metrics.mean_absolute_error(*pair),
+            "rmse": metrics.root_mean_squared_error(*pair),
+            "mape": metrics.mean_absolute_percentage_error(*pair),
+        }
+        self.assert_metrics(to_onnx(fitted, self.FEATURES[:1]), self.AMOUNTS, {"r2": metrics.r2_score(*pair)}, maximums)
 
 
 class BesideACluster(unittest.TestCase):

@@ -157,6 +157,32 @@ class Releases(unittest.TestCase):
         self.assertIn("'abuse' in v2", node.attempt("route", "set", "moved", "v2=100").stderr)
         self.assertIn("risk: abuse, which is probabilities[1]", node.run("describe", "version", "moved", "v2"))
 
+    def test_a_classifier_that_gains_a_class_can_be_a_shadow_and_is_released_with_a_warning(self):
+        push("gains", ["fraud", "ok"], kind="pickle")
+        file, _, _, expected = saved("pickle", ["abuse", "fraud", "ok"])
+        node.run("model", "push", "gains", file)
+        node.apply("Model", "gains", {"capture": {}, "shadows": [{"version": "v2", "portion": "100%"}]})
+        self.assertEqual(len(predict("gains")["probabilities"]), 2)
+        node.apply("Model", "gains", {"shadows": []})
+        code, text = release("gains", file)
+        self.assertEqual(code, 0, text)
+        self.assertRegex(text, "warning: .*abuse")
+        self.assertNotIn("number types", text)
+        found = predict("gains", ROWS.x[50])["probabilities"]
+        numpy.testing.assert_allclose(found, [column[50] for column in expected.values()], atol=1e-5)
+        widths = node.query("SELECT DISTINCT cardinality(outputs.probabilities) AS width FROM gains ORDER BY 1")
+        self.assertEqual(widths, [{"width": 2}, {"width": 3}])
+
+    def test_an_output_gains_a_column_only_if_its_classes_are_named(self):
+        node.run("model", "push", "unnamed", saved("xgboost", ["a", "b", "c"])[0])
+        file, _, flags, _ = saved("xgboost", ["a", "b", "c", "d"])
+        code, text = release("unnamed", file)
+        self.assertNotEqual(code, 0, text)
+        self.assertIn("name them with --classes", text)
+        code, text = release("unnamed", file, *flags, "--classes", "output=a,b,c,d")
+        self.assertEqual(code, 0, text)
+        self.assertIn("has the classes 0, 1, 2 in v1, and a, b, c, d in v2", text)
+
     def test_a_rollout_names_the_jobs_whose_columns_change(self):
         push("renamed", ["fraud", "ok"], kind="zipmap")
         job = {"model": "renamed", "from": f"{folder}/in/", "to": f"{folder}/out/", "write": "append"}

@@ -297,6 +297,34 @@ class Classes(Case):
         for name in ("auc", "recall", "calibration"):
             self.assertEqual(found["metrics"][name]["unknown"], "too few labels of class '1': 15 of the 20 needed")
 
+    def test_the_missing_label_is_not_positive_because_it_sorts_last(self):
+        rows = self.features(600)
+        truth = np.where(rows["a"] + self.random.normal(0, 0.7, 600) > 1, "fraud", "legit")
+        linear = LogisticRegression().fit(rows.to_numpy(), truth)
+        self.serve_onnx("reported", linear, rows)
+        predict("reported", rows.assign(id=rows.index))
+        frauds = table(rows.assign(id=rows.index, truth=truth)[truth == "fraud"], "reported.csv")
+        for settings, positive, warns in [
+            ({}, "fraud", False),
+            ({"positive": "legit"}, "legit", False),
+            ({"threshold": 0.5}, "legit", True),
+        ]:
+            with self.subTest(settings):
+                remarks = declare("reported", frauds, missing="legit", after="1ms", **settings)
+                self.assertIn(f"positive class {positive}", remarks)
+                found = report("reported")
+                scores = linear.predict_proba(rows.to_numpy())[:, list(linear.classes_).index(positive)]
+                self.assert_values(
+                    found,
+                    delta=1e-6,
+                    recall=metrics.recall_score(truth == positive, scores > 0.5),
+                    precision=metrics.precision_score(truth == positive, scores > 0.5),
+                    averagePrecision=metrics.average_precision_score(truth == positive, scores),
+                    calibration=scores.sum() / (truth == positive).sum(),
+                )
+                for text in (remarks, found["notes"]):
+                    self.assertEqual("set `positive`" in text, warns, text)
+
     def test_words_for_a_missing_value_are_no_class(self):
         serve("unknown", ["id"])
         rows = pd.DataFrame({"id": range(500), "x": self.random.beta(1, 4, 500)})
