@@ -10,7 +10,7 @@ use starling_control::duration;
 use starling_control::inference_log::{Capture, names};
 use starling_control::resources::Kind;
 use starling_engine::devices::Device;
-use starling_proto::admin::{AnswerFormat, GetResourceRequest};
+use starling_proto::admin::{AnswerFormat, GetResourceRequest, QueryRequest};
 use starling_rows::compare::{Differences, ModelPair, OutputDifferences};
 use starling_rows::model::RowModel;
 use starling_worker::scoring::local_scorer::LocalScorer;
@@ -146,12 +146,14 @@ fn show(found: &Differences, model: &str, one: &str, other: &str) -> Result<(), 
     Ok(())
 }
 
-/// Returns the answer of the cluster's record in a temporary file, which is deleted on drop.
+/// Returns the answer of the cluster's record in a temporary file, which is deleted on drop. It has NaN where
+/// that was sent.
 pub(super) async fn recorded(server: &str, sql: String) -> Result<NamedTempFile, CliError> {
     let wrong = |error: std::io::Error| CliError::Local(format!("no room for the recorded rows: {error}"));
     let mut file = tempfile::Builder::new().suffix(".parquet").tempfile().map_err(wrong)?;
     let take = |chunk: &[u8]| file.write_all(chunk).map_err(wrong);
-    query::execute(server, sql, AnswerFormat::Parquet, RECORD_TIMEOUT, take).await?;
+    let request = QueryRequest { sql, format: AnswerFormat::Parquet.into(), keep_nan: true };
+    query::execute(server, request, RECORD_TIMEOUT, take).await?;
     file.flush().map_err(wrong)?;
     Ok(file)
 }

@@ -47,7 +47,8 @@ pub async fn run(server: &str, args: QueryArgs) -> Result<(), CliError> {
             "Parquet is no text: write it to a file with > answer.parquet".to_owned(),
         ));
     }
-    execute(server, args.sql, args.output, args.timeout, |chunk| {
+    let query = QueryRequest { sql: args.sql, format: args.output.into(), keep_nan: false };
+    execute(server, query, args.timeout, |chunk| {
         let mut stdout = std::io::stdout().lock();
         match stdout.write_all(chunk).and_then(|()| stdout.flush()) {
             Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Err(CliError::NobodyReads),
@@ -60,12 +61,11 @@ pub async fn run(server: &str, args: QueryArgs) -> Result<(), CliError> {
 /// Passes the answer to `take` in pieces. Notes about what the answer may lack go to stderr.
 pub(super) async fn execute(
     server: &str,
-    sql: String,
-    format: AnswerFormat,
+    query: QueryRequest,
     timeout: Duration,
     mut take: impl FnMut(&[u8]) -> Result<(), CliError>,
 ) -> Result<(), CliError> {
-    let mut request = tonic::Request::new(QueryRequest { sql, format: format.into() });
+    let mut request = tonic::Request::new(query);
     request.set_timeout(timeout);
     let mut parts = admin(server).await?.query(request).await?.into_inner();
     while let Some(message) = parts.message().await? {

@@ -15,7 +15,8 @@ pub(super) type LoggedRow = Map<String, Value>;
 
 /// Takes a process of its own and seconds, so it is done only when a person wants it.
 pub(super) async fn rows(api: &AdminApi, sql: String) -> Result<Vec<LoggedRow>, Status> {
-    let mut parts = api.query(QueryRequest { sql, format: AnswerFormat::Json.into() }).await?;
+    let mut parts =
+        api.query(QueryRequest { sql, format: AnswerFormat::Json.into(), keep_nan: false }).await?;
     let mut answer = Vec::new();
     while let Some(part) = parts.next().await {
         let Some(Part::Chunk(chunk)) = part?.part else { continue };

@@ -90,7 +90,9 @@ fn parse(reference: &str) -> Result<DriftReference, RowsError> {
 async fn run_query(recording: &LoggedTables, sql: String) -> Result<NamedTempFile, ScoringError> {
     let file = tempfile::Builder::new().suffix(".parquet").tempfile();
     let file = file.map_err(|error| ScoringError::Setup(error.to_string()))?;
-    let (recordings, extra_tables) = (std::slice::from_ref(recording), ExtraTables::default());
+    let recordings = std::slice::from_ref(recording);
+    // As for the command, which runs the same queries.
+    let extra_tables = ExtraTables { keeps_nan: true, ..ExtraTables::default() };
     match Box::pin(answer(&sql, recordings, &extra_tables, Some(SinkFormat::Parquet), file.path())).await {
         Ok(_) => Ok(file),
         Err(RowsError::NothingRecorded) => Err(ScoringError::TooFewRows(format!(

@@ -55,7 +55,7 @@ pub fn run() -> Result<(), ScoringError> {
 
 async fn execute(request: LogWork) -> Result<LogWorkReply, RowsError> {
     let rows = match request {
-        LogWork::Query { sql, tables, format, out, .. } => {
+        LogWork::Query { sql, tables, format, out, keeps_nan, .. } => {
             let format = match format {
                 AnswerFormat::Table => None,
                 AnswerFormat::Json => Some(sink::SinkFormat::Ndjson),
@@ -71,6 +71,7 @@ async fn execute(request: LogWork) -> Result<LogWorkReply, RowsError> {
                 is_limited,
                 named,
                 elsewhere,
+                keeps_nan,
             };
             let recordings: Vec<_> = recordings.collect();
             let QuerySummary { rows, columns } =

@@ -43,6 +43,7 @@ impl InferenceLogInner {
             out: out.clone(),
             sees_all: false,
             may_quote: false,
+            keeps_nan: true,
             events: None,
         };
         self.query(question, |name| name == model).await?;

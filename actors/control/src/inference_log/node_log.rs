@@ -71,6 +71,8 @@ pub struct InferenceLogQuery {
     pub sees_all: bool,
     /// False if an error is stored, and not shown to the user who sent the query.
     pub may_quote: bool,
+    /// A logged NaN is NULL only in filters, and stays in the result.
+    pub keeps_nan: bool,
     /// A file with the events of the cluster, if the query needs them.
     pub events: Option<PathBuf>,
 }
@@ -328,7 +330,7 @@ impl InferenceLogInner {
         question: InferenceLogQuery,
         is_allowed: impl Fn(&str) -> bool,
     ) -> Result<QueryInfo, InferenceLogError> {
-        let InferenceLogQuery { sql, format, out, sees_all, may_quote, events } = question;
+        let InferenceLogQuery { sql, format, out, sees_all, may_quote, keeps_nan, events } = question;
         let mut models = self.recorded_models(&[])?;
         models.retain(|model| is_allowed(model));
         let (copied, mut notes, named) = loop {
@@ -367,13 +369,14 @@ impl InferenceLogInner {
             }
             other => other,
         };
-        let (rows, columns) = match call_worker(&LogWork::Query { sql, tables, format, out, may_quote })
-            .await
-            .map_err(with_notes)?
-        {
-            LogWorkReply::Done { rows, columns } => (rows, columns),
-            _ => (0, Vec::new()),
-        };
+        let (rows, columns) =
+            match call_worker(&LogWork::Query { sql, tables, format, out, may_quote, keeps_nan })
+                .await
+                .map_err(with_notes)?
+            {
+                LogWorkReply::Done { rows, columns } => (rows, columns),
+                _ => (0, Vec::new()),
+            };
         Ok(QueryInfo { rows, columns, notes })
     }
 

@@ -42,6 +42,9 @@ pub enum LogWork {
         out: PathBuf,
         /// False if an error is stored, and not shown to the user who sent the query.
         may_quote: bool,
+        /// A logged NaN is NULL only in filters, and stays in the result.
+        #[serde(default)]
+        keeps_nan: bool,
     },
     /// Find the decisions whose rows are to be forgotten.
     Find {

@@ -10,6 +10,7 @@ mod joined_tables;
 mod label_joins;
 pub mod labels;
 mod layout;
+mod missing;
 pub mod outcomes;
 pub mod parameters;
 pub mod query;

@@ -28,6 +28,7 @@ use super::joined_tables::JoinedTables;
 use super::label_joins;
 use super::labels;
 use super::layout;
+use super::missing;
 use super::requests::InferenceLogRows;
 use super::shadowed;
 use super::spoiled_columns;
@@ -90,6 +91,8 @@ pub struct ExtraTables {
     pub named: Option<Vec<String>>,
     /// The other models that have a table on another node. It is not copied for this query.
     pub elsewhere: Vec<String>,
+    /// A logged NaN is NULL only in filters, and stays in the result.
+    pub keeps_nan: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -170,7 +173,7 @@ pub async fn answer(
     };
     let reading = SQLOptions::new().with_allow_ddl(false).with_allow_dml(false).with_allow_statements(false);
     reading.verify_plan(&plan)?;
-    let rows = context.execute_logical_plan(plan).await?;
+    let rows = context.execute_logical_plan(missing::rewrite_query(plan, beside.keeps_nan)?).await?;
     let schema: SchemaRef = Arc::clone(rows.schema().inner());
     let mut rows = rows.execute_stream().await?;
     let mut writer = Writer::new(format, &schema, out)?;

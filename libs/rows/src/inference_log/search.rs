@@ -10,6 +10,7 @@ use datafusion::prelude::{DataFrame, SessionConfig, SessionContext};
 use futures::StreamExt;
 
 use super::condition::{RowCondition, TableCondition, refusal};
+use super::missing::parse_condition;
 use super::query::{context, files_table};
 use super::requests::InferenceLogRows;
 use super::table::InferenceLogTable;
@@ -68,7 +69,7 @@ pub(super) async fn matches(rows: RecordBatch, condition: &RowCondition) -> Resu
         return Ok(BooleanArray::new_null(0));
     }
     let rows = in_memory(rows)?;
-    let meant = rows.parse_sql_expr(&checked(&rows, condition).await?.sql)?;
+    let meant = parse_condition(&rows, &checked(&rows, condition).await?.sql)?;
     let parts = rows.select(vec![meant.alias("matches")])?.collect().await?;
     let parts: Vec<&dyn Array> = parts.iter().map(|part| part.column(0).as_ref()).collect();
     let all = cast(&concat(&parts)?, &DataType::Boolean)?;
@@ -91,7 +92,7 @@ fn in_memory(rows: RecordBatch) -> Result<DataFrame, RowsError> {
 async fn checked(rows: &DataFrame, condition: &RowCondition) -> Result<TableCondition, RowsError> {
     let meant = translated(rows, condition).await?;
     for (column, is_hash) in &meant.hashes {
-        let hashes = rows.clone().filter(rows.parse_sql_expr(is_hash)?)?.limit(0, Some(1))?;
+        let hashes = rows.clone().filter(parse_condition(rows, is_hash)?)?.limit(0, Some(1))?;
         if hashes.count().await? > 0 {
             return Err(refusal(column, "has hashed values"));
         }
@@ -108,7 +109,7 @@ pub(super) async fn translated(
     let (schema, mut parts) = (rows.schema().inner(), BTreeMap::new());
     for part in condition.of(schema)?.of_requests {
         let decisions = |which: &str, holds: &str| {
-            let condition = rows.parse_sql_expr(&format!("\"row\" {which} 0 AND ({part}) IS {holds}"))?;
+            let condition = parse_condition(rows, &format!("\"row\" {which} 0 AND ({part}) IS {holds}"))?;
             rows.clone().filter(condition)?.select([ident("decision")])
         };
         let mut sql = part.clone();
@@ -147,7 +148,7 @@ impl SearchResult {
         let are_missing = |column: &String| !self.is_recorded || self.missing.contains(column);
         self.missing = meant.missing.into_iter().filter(are_missing).collect();
         self.is_recorded = true;
-        let meant = rows.parse_sql_expr(&meant.sql)?;
+        let meant = parse_condition(rows, &meant.sql)?;
         let columns = ["decision", "request_id", "time", "row"].map(ident).into_iter();
         let columns =
             Vec::from_iter(columns.chain([super::labels::or_null(rows, "item_key", DataType::Utf8)]));

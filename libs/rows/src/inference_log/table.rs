@@ -22,6 +22,7 @@ use futures::{Stream, StreamExt, TryStreamExt};
 use jiff::Timestamp;
 
 use super::condition::RowCondition;
+use super::missing::parse_condition;
 use super::query::files_table;
 use super::requests::InferenceLogRows;
 use super::search::translated;
@@ -314,7 +315,7 @@ impl InferenceLogTable {
             let context = super::query::context(&self.folder)?;
             let rows = context.read_parquet(self.folder.address_of(&name)?, ParquetReadOptions::default());
             let rows = rows.await?;
-            let meant = rows.parse_sql_expr(&condition.of(rows.schema().inner())?.sql)?;
+            let meant = parse_condition(&rows, &condition.of(rows.schema().inner())?.sql)?;
             if rows.filter(meant)?.count().await? > 0 {
                 return Ok(false);
             }
@@ -350,12 +351,12 @@ impl InferenceLogTable {
         let mut gone = 0;
         if let Some(condition) = left_out {
             let meant = translated(&rows, condition).await?.sql;
-            gone = rows.clone().filter(rows.parse_sql_expr(&meant)?)?.count().await? as u64;
+            gone = rows.clone().filter(parse_condition(&rows, &meant)?)?.count().await? as u64;
             if gone == 0 {
                 return Ok(Some(0));
             }
             // Rows for which the condition is NULL stay.
-            rows = rows.clone().filter(rows.parse_sql_expr(&format!("({meant}) IS NOT TRUE"))?)?;
+            rows = rows.clone().filter(parse_condition(&rows, &format!("({meant}) IS NOT TRUE"))?)?;
         }
         Ok(self
             .replace(files, rows.execute_stream().await?.err_into(), left_out.is_some())

@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde_json::json;
 use starling_control::inference_log::drift_words::shown_event;
 use starling_control::inference_log::node_log::{InferenceLogError, InferenceLogQuery, QueryInfo};
-use starling_proto::admin::AnswerFormat;
+use starling_proto::admin::QueryRequest;
 use tempfile::TempDir;
 use tokio::fs::File;
 
@@ -37,10 +37,11 @@ pub(super) struct QueryFile {
 pub(super) async fn query(
     running: &RunningNode,
     models: &ModelPatterns,
-    sql: String,
-    format: AnswerFormat,
+    request: QueryRequest,
     timeout: Option<Duration>,
 ) -> Result<QueryFile, InferenceLogError> {
+    let format = request.format();
+    let QueryRequest { sql, keep_nan: keeps_nan, .. } = request;
     let timeout = timeout.unwrap_or(TIMEOUT_DEFAULT).min(TIMEOUT_MAX);
     let answer = async {
         // Other users of this machine must not read the predictions.
@@ -54,7 +55,8 @@ pub(super) async fn query(
             lost = write_events(running, &path, timeout).await?;
             events = Some(path);
         }
-        let question = InferenceLogQuery { sql, format, out: out.clone(), sees_all, may_quote: true, events };
+        let question =
+            InferenceLogQuery { sql, format, out: out.clone(), sees_all, may_quote: true, keeps_nan, events };
         let may_see = |model: &str| models.have(model);
         let QueryInfo { rows, columns, mut notes } = running.inference_log.query(question, may_see).await?;
         notes.extend(lost);

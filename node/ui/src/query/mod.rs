@@ -68,7 +68,7 @@ pub(super) fn is_own(headers: &HeaderMap) -> bool {
 }
 
 async fn run(api: &AdminApi, sql: &str) -> Result<QueryResult, Status> {
-    let question = QueryRequest { sql: sql.to_owned(), format: AnswerFormat::Json.into() };
+    let question = QueryRequest { sql: sql.to_owned(), format: AnswerFormat::Json.into(), keep_nan: false };
     answer::read(api.query(question).await?).await
 }
 
@@ -217,7 +217,8 @@ pub(super) async fn file(
         let page = format!("{}{}", view.link(&["query"]), view.with("sql", sql));
         return Ok(Redirect::to(&page).into_response());
     }
-    let mut parts = api.query(QueryRequest { sql: sql.to_owned(), format: format.into() }).await?;
+    let mut parts =
+        api.query(QueryRequest { sql: sql.to_owned(), format: format.into(), keep_nan: false }).await?;
     // The first part has no bytes. A mistake in the query comes in its place.
     parts.try_next().await?;
     let chunks = parts.filter_map(|part| ready(chunk(part)));

@@ -36,8 +36,7 @@ pub(super) fn stream(
     timeout: Option<Duration>,
 ) -> Result<ResponseStream<QueryResponse>, Status> {
     streams::stream(node, CHUNKS_WAITING_MAX, move |node, sender| async move {
-        let format = request.format();
-        let answered = inference_log::query(node.running()?, &models, request.sql, format, timeout).await;
+        let answered = inference_log::query(node.running()?, &models, request, timeout).await;
         send(answered?, &sender).await
     })
 }

@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use http::{HeaderMap, StatusCode, header};
 use serde::Deserialize;
 use starling_control::inference_log::node_log::InferenceLogError;
-use starling_proto::admin::AnswerFormat;
+use starling_proto::admin::{AnswerFormat, QueryRequest};
 use tokio_util::io::ReaderStream;
 
 use super::error::RestError;
@@ -55,9 +55,14 @@ pub(super) async fn answer(
     let (control, node) = (node.control.clone(), Arc::clone(&node));
     // The query ends when its caller disconnects.
     let answered = tokio_util::task::AbortOnDropHandle::new(control.spawn(async move {
-        inference_log::query(node.running()?, &auth.models, asked.sql, asked.format, timeout)
-            .await
-            .map_err(refused)
+        inference_log::query(
+            node.running()?,
+            &auth.models,
+            QueryRequest { sql: asked.sql, format: asked.format.into(), keep_nan: false },
+            timeout,
+        )
+        .await
+        .map_err(refused)
     }));
     let answered = answered
         .await

@@ -1,0 +1,147 @@
+//! Lets SQL read a logged NaN as NULL. A NaN stands for a missing number, but sorts above all others.
+//!
+//! Each use of a field is wrapped in a function. A view would rebuild the whole struct, and so read every image to
+//! average an age.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use datafusion::arrow::array::{Array, ArrayRef, AsArray, BooleanArray, ListArray, new_empty_array};
+use datafusion::arrow::compute::{cast, nullif};
+use datafusion::arrow::datatypes::{DataType, Float64Type};
+use datafusion::common::DFSchema;
+use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
+use datafusion::error::Result;
+use datafusion::functions::expr_fn::coalesce;
+use datafusion::logical_expr::expr_rewriter::NamePreserver;
+use datafusion::logical_expr::utils::merge_schema;
+use datafusion::logical_expr::{
+    ColumnarValue, Expr, ExprSchemable, LogicalPlan, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature,
+    Volatility, lit,
+};
+use datafusion::prelude::DataFrame;
+
+const NAME: &str = "nan_as_null";
+
+enum Scope {
+    /// A condition on one table. It has NULL for a field that the table lacks, which must not count as NaN.
+    Condition,
+    /// The filters of a query whose columns keep their NaN.
+    Filters,
+    /// A whole query, with the names of its tables' own columns.
+    Query(HashSet<String>),
+}
+
+pub(super) fn parse_condition(rows: &DataFrame, sql: &str) -> Result<Expr> {
+    Ok(rewrite(rows.parse_sql_expr(sql)?, rows.schema(), &Scope::Condition)?.data)
+}
+
+/// With `keeps_nan`, only filters change, so that a model can get the values that were sent.
+pub(super) fn rewrite_query(plan: LogicalPlan, keeps_nan: bool) -> Result<LogicalPlan> {
+    let scope = if keeps_nan { Scope::Filters } else { Scope::Query(stored_columns(&plan)?) };
+    let rewritten = plan.transform_up_with_subqueries(|plan| {
+        if keeps_nan && !matches!(plan, LogicalPlan::Filter(_)) {
+            return Ok(Transformed::no(plan));
+        }
+        let schema = merge_schema(&plan.inputs());
+        let names = NamePreserver::new(&plan);
+        let with_same_name = |expr: Expr| -> Result<Transformed<Expr>> {
+            let name = names.save(&expr);
+            Ok(rewrite(expr, &schema, &scope)?.update_data(|expr| name.restore(expr)))
+        };
+        plan.map_expressions(|expr| {
+            if matches!(expr, Expr::GroupingSet(_)) {
+                expr.map_children(with_same_name)
+            } else {
+                with_same_name(expr)
+            }
+        })
+    })?;
+    Ok(rewritten.data)
+}
+
+fn stored_columns(plan: &LogicalPlan) -> Result<HashSet<String>> {
+    let mut names = HashSet::new();
+    plan.apply_with_subqueries(|plan| {
+        if let LogicalPlan::TableScan(scan) = plan {
+            names.extend(scan.source.schema().fields().iter().map(|field| field.name().clone()));
+        }
+        Ok(TreeNodeRecursion::Continue)
+    })?;
+    Ok(names)
+}
+
+fn rewrite(expr: Expr, schema: &DFSchema, scope: &Scope) -> Result<Transformed<Expr>> {
+    let is_float = |expr: &Expr| expr.get_type(schema).is_ok_and(|data_type| has_floats(&data_type));
+    expr.transform_up(|mut expr| {
+        let is_logged = match &mut expr {
+            Expr::ScalarFunction(call) if matches!(call.name(), "isnan" | "nanvl") && !call.args.is_empty() => {
+                let tested = unwrap_fields(call.args[0].clone())?;
+                // A subquery has already made its NaN into NULL.
+                let is_from_subquery = !tested.transformed
+                    && is_float(&tested.data)
+                    && matches!(scope, Scope::Query(stored) if tested.data.column_refs().iter().any(|column| !stored.contains(&column.name)));
+                call.args[0] = if is_from_subquery { coalesce(vec![tested.data, lit(f32::NAN)]) } else { tested.data };
+                return Ok(Transformed::yes(expr));
+            }
+            Expr::ScalarFunction(call) => call.name() == "get_field",
+            Expr::Column(_) => matches!(scope, Scope::Filters),
+            _ => false,
+        };
+        if !is_logged || !is_float(&expr) {
+            return Ok(Transformed::no(expr));
+        }
+        let function = ScalarUDF::from(NanAsNull(Signature::any(1, Volatility::Immutable)));
+        Ok(Transformed::yes(function.call(vec![expr])))
+    })
+}
+
+fn unwrap_fields(expr: Expr) -> Result<Transformed<Expr>> {
+    expr.transform_up(|expr| {
+        Ok(match expr {
+            Expr::ScalarFunction(mut call) if call.name() == NAME => Transformed::yes(call.args.remove(0)),
+            other => Transformed::no(other),
+        })
+    })
+}
+
+fn has_floats(data_type: &DataType) -> bool {
+    if let DataType::List(element) = data_type {
+        has_floats(element.data_type())
+    } else {
+        data_type.is_floating()
+    }
+}
+
+fn nan_as_null(column: &ArrayRef) -> Result<ArrayRef> {
+    if let Some(lists) = column.as_list_opt::<i32>() {
+        let (element, offsets, values, nulls) = lists.clone().into_parts();
+        let values = nan_as_null(&values)?;
+        let element =
+            Arc::unwrap_or_clone(element).with_nullable(true).with_data_type(values.data_type().clone());
+        return Ok(Arc::new(ListArray::try_new(Arc::new(element), offsets, values, nulls)?));
+    }
+    let numbers = cast(column, &DataType::Float64)?;
+    Ok(nullif(column, &BooleanArray::from_unary(numbers.as_primitive::<Float64Type>(), f64::is_nan))?)
+}
+
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct NanAsNull(Signature);
+
+impl ScalarUDFImpl for NanAsNull {
+    fn name(&self) -> &str {
+        NAME
+    }
+
+    fn signature(&self) -> &Signature {
+        &self.0
+    }
+
+    fn return_type(&self, arguments: &[DataType]) -> Result<DataType> {
+        Ok(nan_as_null(&new_empty_array(&arguments[0]))?.data_type().clone())
+    }
+
+    fn invoke_with_args(&self, arguments: ScalarFunctionArgs) -> Result<ColumnarValue> {
+        nan_as_null(&arguments.args[0].to_array(arguments.number_rows)?).map(ColumnarValue::Array)
+    }
+}
