@@ -26,7 +26,9 @@ pub(super) async fn for_alerts(
     reference: Option<&str>,
 ) -> Result<DriftResult, RowsError> {
     let query = async |sql| run_query(&recording, sql).await;
-    let logged = LoggedRows { model: &recording.model, condition: None, query };
+    let reference = reference.map(parse).transpose()?;
+    let ignored = reference.as_ref().map(DriftReference::ignored).unwrap_or_default();
+    let logged = LoggedRows { model: &recording.model, condition: None, ignored: &ignored, query };
     let (before, now) =
         (SqlPeriod::between(default_reach(ALERT_LAST), ALERT_LAST), SqlPeriod::last(ALERT_LAST));
     let or_empty = |report| match report {
@@ -35,7 +37,7 @@ pub(super) async fn for_alerts(
     };
     let earlier = or_empty(logged.against_period(&before, &now, &[], &DeclaredColumns::default()).await)?;
     let report = match reference {
-        Some(reference) => or_empty(logged.against_reference(&parse(reference)?, &now, &[]).await)?,
+        Some(reference) => or_empty(logged.against_reference(&reference, &now, &[]).await)?,
         None => DriftReport::default(),
     };
     let rows = report.rows.max(earlier.rows);
@@ -51,7 +53,10 @@ pub(super) async fn compare(
 ) -> Result<LogWorkReply, RowsError> {
     let DriftQuestion { last, until_unix_us, baseline, condition, parts } = question;
     let query = async |sql| run_query(&recording, sql).await;
-    let logged = LoggedRows { model: &recording.model, condition: condition.as_deref(), query };
+    let ignored =
+        if let Baseline::Reference(reference) = &baseline { parse(reference)?.ignored() } else { Vec::new() };
+    let logged =
+        LoggedRows { model: &recording.model, condition: condition.as_deref(), ignored: &ignored, query };
     let period = |start: Duration, end: Duration| SqlPeriod::before(until_unix_us, start, end);
     let now = period(last, Duration::ZERO);
     let report = match &baseline {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use starling_control::duration;
 use starling_control::inference_log::drift_reference::{
-    ColumnKind, DriftReference, ReferenceColumn, split_element,
+    ColumnKind, DriftReference, IS_IGNORED, ReferenceColumn, split_element,
 };
 use starling_rows::RowsError;
 use starling_rows::features::{self, DeclaredColumns, Feature, FeatureSet, Kind};
@@ -97,6 +97,8 @@ impl SqlPeriod {
 pub struct LoggedRows<'a, Query> {
     pub model: &'a str,
     pub condition: Option<&'a str>,
+    /// Columns that are not compared with an earlier period.
+    pub ignored: &'a [String],
     /// Runs SQL, and returns the result as a Parquet file.
     pub query: Query,
 }
@@ -151,8 +153,9 @@ where
     ) -> Result<DriftReport, Error> {
         let mut selected = Selected { wildcards: "inputs.*, outputs.*", version: None, columns: Vec::new() };
         let sample = self.sample(&mut selected, before).await?.require_enough(before, None)?;
-        let before = features::read_baseline(&sample.paths(), declared).await?;
+        let mut before = features::read_baseline(&sample.paths(), declared).await?;
         require_columns(&declared.categorical, before.by_name.keys().map(String::as_str))?;
+        leave_out_ignored(&mut before, self.ignored, &BTreeMap::new());
         let summarize = |(name, earlier): (&String, &Feature)| {
             (name.clone(), summarize(earlier, BINS_MAX, declared.categorical.contains(name)))
         };
@@ -357,6 +360,24 @@ fn advice_on(reference: &DriftReference) -> Vec<String> {
         format!("the reference has no mean vector for {columns}, so a new topic may go unnoticed; {command} stores one, from {VECTORS_MIN} distinct vectors of one length")
     });
     sentences.into_iter().chain(means).collect()
+}
+
+/// Whether `name` means this column, or the list whose element it is.
+pub fn names_column(name: &str, column: &str) -> bool {
+    let (input, element) = split_element(column);
+    let (named_input, named_element) = split_element(name);
+    are_one(named_input, input) && (named_element.is_empty() || named_element == element)
+}
+
+/// `sources` has the table's column for each element of a list, which also names it.
+pub fn leave_out_ignored(features: &mut FeatureSet, ignored: &[String], sources: &BTreeMap<String, String>) {
+    let is_ignored = |column: &String| ignored.iter().any(|name| names_column(name, column));
+    for (name, _) in features
+        .by_name
+        .extract_if(.., |name, _| is_ignored(name) || sources.get(name).is_some_and(is_ignored))
+    {
+        features.left_out.insert(name, IS_IGNORED.to_owned());
+    }
 }
 
 /// Fails unless each name of `--categorical` is one of the columns.

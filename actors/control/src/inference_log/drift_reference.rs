@@ -24,6 +24,8 @@ pub const MEASUREMENTS_SINCE: FeatureLevel = FeatureLevel::new(17);
 pub const DIGESTS_SINCE: FeatureLevel = FeatureLevel::new(18);
 /// The reason why an input that `capture` drops or hashes is not compared.
 pub const IS_REDACTED: &str = "the inference log drops or hashes this input";
+/// The reason for a column that the user has left out. Stored references have this text, so it must not change.
+pub const IS_IGNORED: &str = "--ignore names it";
 /// The counts of a column are added up, so they must stay far below the range of their type.
 const ROWS_MAX: u64 = 1 << 32;
 
@@ -221,6 +223,15 @@ impl DriftReference {
         let reference =
             spec_of::<Self>(resource).filter(|found| found.sha256 == version.digest.to_string())?;
         Some((resource.revision, reference))
+    }
+
+    /// The columns that `--ignore` has left out.
+    pub fn ignored(&self) -> Vec<String> {
+        self.left_out
+            .iter()
+            .filter(|(_, reason)| *reason == IS_IGNORED)
+            .map(|(name, _)| name.clone())
+            .collect()
     }
 
     /// Leaves out the inputs that `capture` drops or hashes now. It may have changed since the reference was made.

@@ -14,7 +14,7 @@ use starling_control::inference_log::drift_reference::DriftReference;
 use starling_control::periods::Every;
 use starling_proto::admin::{DriftRequest, DriftResponse};
 use starling_rows::features::DeclaredColumns;
-use starling_worker::drift_comparison::{LoggedRows, SqlPeriod, default_reach};
+use starling_worker::drift_comparison::{LoggedRows, SqlPeriod, default_reach, names_column};
 use tonic::Code;
 
 use self::reference::TableArgs;
@@ -202,7 +202,8 @@ async fn with_earlier_period(
         ));
     }
     let query = async |sql| recorded(server, sql).await;
-    let logged = LoggedRows { model: &args.model, condition: args.r#where.as_deref(), query };
+    let ignored = args.table.ignore.as_deref().unwrap_or_default();
+    let logged = LoggedRows { model: &args.model, condition: args.r#where.as_deref(), ignored, query };
     let end = periods.until_us.unwrap_or_else(|| Timestamp::now().as_microsecond());
     let parts = periods.every.map(|every| every.for_drift(args.last, end, &periods.zone)).transpose();
     let parts = parts.map_err(|error| CliError::Local(format!("--every: {error}")))?.unwrap_or_default();
@@ -211,5 +212,15 @@ async fn with_earlier_period(
         SqlPeriod::before(until_us, against, args.last),
         SqlPeriod::before(until_us, args.last, Duration::ZERO),
     );
-    Ok(logged.against_period(&before, &now, &parts, &args.declared()).await?.into_response())
+    let found =
+        Box::pin(logged.against_period(&before, &now, &parts, &args.declared())).await?.into_response();
+    if let Some(unknown) =
+        ignored.iter().find(|name| !found.left_out.keys().any(|column| names_column(name, column)))
+    {
+        return Err(CliError::Local(format!(
+            "--ignore: '{unknown}' is not a logged input or output of {}",
+            args.model
+        )));
+    }
+    Ok(found)
 }

@@ -11,6 +11,7 @@ use starling_control::inference_log::drift_reference::{
 };
 use starling_control::inference_log::{Capture, names};
 use starling_control::resources::Kind;
+use starling_control::resources::document::spec;
 use starling_domain::resources::DOCUMENT_BYTES_MAX;
 use starling_domain::{FeatureLevel, Signature};
 use starling_proto::admin::pull_version_response::{Header, Part};
@@ -26,12 +27,12 @@ use starling_rows::model::{ColumnSpec, Element};
 use starling_rows::quarantine::Quarantine;
 use starling_rows::source::{CsvForm, Selection, Source};
 use starling_statistics::drift::ColumnValues;
-use starling_worker::drift_comparison::{ROWS_MIN, require_columns};
+use starling_worker::drift_comparison::{ROWS_MIN, leave_out_ignored, require_columns};
 use starling_worker::drift_report::{self, BINS_MAX};
 use starling_worker::scoring::table_request;
 use tonic::Code;
 
-use crate::resource::resources;
+use crate::resource::{self, resources};
 use crate::run::{databases, map_of, pair};
 use crate::{CliError, output};
 
@@ -46,9 +47,12 @@ pub(super) struct TableArgs {
     /// Map one or more columns of --reference to a model input
     #[arg(long, value_name = "COLUMN,…=INPUT", value_parser = map_of, requires = "reference")]
     map: Vec<(Vec<String>, String)>,
-    /// Columns of --reference that are not features, such as ids and the label
-    #[arg(long, value_name = "COLUMN,…", value_delimiter = ',', requires = "reference")]
-    ignore: Option<Vec<String>>,
+    /// Columns of --reference that are not features, such as ids and the label, and inputs that are not compared, such as a weekday. A stored reference remembers them
+    #[arg(long, value_name = "COLUMN,…", value_delimiter = ',', requires = "baseline")]
+    pub(super) ignore: Option<Vec<String>>,
+    /// The inputs that an earlier reference ignores. The table need not have them.
+    #[arg(skip)]
+    ignored_before: Vec<String>,
     /// CSV options for --reference, as for `starling run`
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair, requires = "reference")]
     csv: Vec<(String, String)>,
@@ -74,6 +78,11 @@ pub(super) async fn summarize(
     let redacted = names::matching(&declared, inputs.iter().map(|input| input.name.as_str()));
     let is_redacted = |input: &ColumnSpec| redacted.contains(input.name.as_str());
     let mut read = read(table, &inputs, is_redacted, args, named).await?;
+    leave_out_ignored(
+        &mut read.features,
+        args.ignore.as_ref().unwrap_or(&args.ignored_before),
+        &read.sources,
+    );
     let status = admin(server).await?.cluster_status(ClusterStatusRequest::default()).await?;
     let level = FeatureLevel::new(status.into_inner().feature_level);
     let is_too_new =
@@ -138,13 +147,17 @@ pub async fn check_reference(table: &str) -> Result<(), CliError> {
     }
 }
 
-/// Stores the summary of a table whose columns need no options.
+/// Stores the summary of a table whose columns need no options. It ignores the same inputs as the model's newest reference.
 pub async fn set_reference(server: &str, model: &str, label: &str, table: &str) -> Result<(), CliError> {
-    store(
-        server,
-        &summarize(server, model, label, table, &TableArgs::default(), &DeclaredColumns::default()).await?,
-    )
-    .await
+    let stored = resource::all(&mut resources(server).await?, DriftReference::NAME.to_owned(), false).await?;
+    let newest = stored
+        .iter()
+        .filter_map(|found| Some((found.revision, spec::<DriftReference>(&found.document)?)))
+        .filter(|(_, reference)| reference.model == model)
+        .max_by_key(|(revision, _)| *revision);
+    let ignored_before = newest.map(|(_, reference)| reference.ignored()).unwrap_or_default();
+    let args = TableArgs { ignored_before, ..TableArgs::default() };
+    store(server, &summarize(server, model, label, table, &args, &DeclaredColumns::default()).await?).await
 }
 
 pub(super) async fn store(server: &str, reference: &DriftReference) -> Result<(), CliError> {
