@@ -4,6 +4,7 @@
 pub(crate) mod files;
 pub mod inputs;
 mod measured;
+mod repeating;
 mod texts;
 
 use std::collections::BTreeMap;
@@ -17,6 +18,7 @@ use starling_statistics::drift::summary::CATEGORY_BYTES_MAX;
 
 use self::measured::Survey;
 pub use self::measured::{DeclaredColumns, Kind, Measured, UNKNOWN_WORDS};
+pub use self::repeating::repeating;
 pub use self::texts::Vocabulary;
 use crate::RowsError;
 use crate::quarantine::Quarantine;

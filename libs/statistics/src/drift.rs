@@ -104,6 +104,21 @@ impl DriftMethod {
     }
 }
 
+/// How many rows of each side count as one in a p-value, because they are not independent.
+#[derive(Debug, Clone, Copy)]
+pub struct Divisors {
+    pub reference: f64,
+    pub current: f64,
+}
+
+impl Divisors {
+    pub const NONE: Self = Self { reference: 1.0, current: 1.0 };
+
+    fn apply(self, reference: u64, current: u64) -> (f64, f64) {
+        (reference as f64 / self.reference, current as f64 / self.current)
+    }
+}
+
 fn has_more_values(numbers: &[f64], than: usize) -> bool {
     let mut known: Vec<f64> = Vec::with_capacity(than + 1);
     for number in numbers {
@@ -202,13 +217,14 @@ fn jensen_shannon(reference: &BTreeMap<String, u64>, current: &BTreeMap<String, 
 fn homogeneity(
     reference: &BTreeMap<String, u64>,
     current: &BTreeMap<String, u64>,
+    divisors: Divisors,
 ) -> Result<f64, InferenceError> {
     let count = |words: &BTreeMap<String, u64>, word: &String| words.get(word).copied().unwrap_or_default();
-    let (before, now) = (reference.values().sum::<u64>() as f64, current.values().sum::<u64>() as f64);
+    let (before, now) = divisors.apply(reference.values().sum(), current.values().sum());
     let part = before.min(now) / (before + now);
     let is_frequent = |(one, other): &(f64, f64)| (one + other) * part >= EXPECTED_MIN;
     let known: std::collections::BTreeSet<&String> = reference.keys().chain(current.keys()).collect();
-    let counts = known.into_iter().map(|word| (count(reference, word) as f64, count(current, word) as f64));
+    let counts = known.into_iter().map(|word| divisors.apply(count(reference, word), count(current, word)));
     let (mut frequent, rare): (Vec<_>, Vec<_>) = counts.partition(is_frequent);
     let rare = rare.iter().fold((0.0, 0.0), |sum, (one, other)| (sum.0 + one, sum.1 + other));
     frequent.extend(Some(rare).filter(is_frequent));

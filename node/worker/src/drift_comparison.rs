@@ -1,5 +1,7 @@
 //! Compares logged rows with a reference or with an earlier period, for the command and for the node's worker.
 
+mod repetition;
+
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::time::Duration;
@@ -19,6 +21,7 @@ use starling_statistics::quality::Period;
 use starling_tensors::names::are_one;
 use tempfile::NamedTempFile;
 
+use self::repetition::{Repetition, TOO_FEW_REQUESTS};
 use crate::ScoringError;
 use crate::drift_report::{BINS_MAX, DriftReport, kind_of, summarize};
 
@@ -104,9 +107,16 @@ pub struct LoggedRows<'a, Query> {
 }
 
 /// The logged rows of one period.
-struct Sample {
-    /// The number of all of them.
+struct PeriodRows {
+    /// A table with a `WHERE` clause.
+    sql: String,
     rows: u64,
+    /// Whether a request has several rows.
+    has_batches: bool,
+}
+
+struct Sample {
+    source: PeriodRows,
     /// Parquet files with different columns. Empty if the rows are too few.
     files: Vec<NamedTempFile>,
     left_out: BTreeMap<String, String>,
@@ -124,7 +134,7 @@ impl Sample {
         let of_version = version.map(|version| format!(" for version {version}")).unwrap_or_default();
         Err(ScoringError::TooFewRows(format!(
             "there are {} logged rows {}{of_version}, and at least {ROWS_MIN} are needed; choose other times",
-            self.rows, period.description
+            self.source.rows, period.description
         )))
     }
 }
@@ -153,6 +163,7 @@ where
     ) -> Result<DriftReport, Error> {
         let mut selected = Selected { wildcards: "inputs.*, outputs.*", version: None, columns: Vec::new() };
         let sample = self.sample(&mut selected, before).await?.require_enough(before, None)?;
+        let earlier = self.find_repetition(&selected, &sample).await?;
         let mut before = features::read_baseline(&sample.paths(), declared).await?;
         require_columns(&declared.categorical, before.by_name.keys().map(String::as_str))?;
         leave_out_ignored(&mut before, self.ignored, &BTreeMap::new());
@@ -160,13 +171,15 @@ where
             (name.clone(), summarize(earlier, BINS_MAX, declared.categorical.contains(name)))
         };
         let baseline: BTreeMap<String, ReferenceColumn> = before.by_name.iter().map(summarize).collect();
-        let compare = |now: &FeatureSet| {
+        let compare = |now: &FeatureSet, repetition: &Repetition| {
             let left_out =
                 [&sample.left_out, &before.left_out, &now.left_out].into_iter().flat_map(BTreeMap::clone);
-            let mut report = DriftReport::new(sample.rows, left_out.collect());
+            let mut report = DriftReport::new(sample.source.rows, left_out.collect());
             for (name, column) in &baseline {
-                if let Some(current) = now.by_name.get(name) {
-                    report.add(name, column, current)?;
+                let Some(current) = now.by_name.get(name) else { continue };
+                match repetition.against_period(&earlier, name) {
+                    Some(divisors) => report.add(name, column, current, divisors)?,
+                    None => report.leave_out(name, TOO_FEW_REQUESTS),
                 }
             }
             Ok(report)
@@ -181,12 +194,16 @@ where
         now: &SqlPeriod,
         parts: &[Period],
     ) -> Result<DriftReport, Error> {
-        let compare = |now: &FeatureSet| {
+        let compare = |now: &FeatureSet, repetition: &Repetition| {
             let mut report = DriftReport::new(reference.rows, reference.left_out.clone());
             for (name, column) in &reference.columns {
                 let Some(current) = logged_feature(now, name, reference) else {
                     let reason = now.left_out.get(split_element(name).0);
                     report.leave_out(name, reason.map_or("no logged row has it", String::as_str));
+                    continue;
+                };
+                let Some(divisors) = repetition.against_table(reference.rows, name) else {
+                    report.leave_out(name, TOO_FEW_REQUESTS);
                     continue;
                 };
                 let names = if let ColumnValues::Categories(counts) = &current.values {
@@ -199,6 +216,7 @@ where
                     name,
                     &column.with_names(&reference.sha256, names.into_iter().flatten()),
                     current,
+                    divisors,
                 )?;
             }
             report.notes = advice_on(reference);
@@ -220,30 +238,34 @@ where
         now: &SqlPeriod,
         parts: &[Period],
         kind_of: impl Fn(&str) -> Option<Kind>,
-        compare: impl Fn(&FeatureSet) -> Result<DriftReport, ScoringError>,
+        compare: impl Fn(&FeatureSet, &Repetition) -> Result<DriftReport, ScoringError>,
     ) -> Result<DriftReport, Error> {
         let sample = self.sample(&mut selected, now).await?.require_enough(now, selected.version)?;
+        let repetition = self.find_repetition(&selected, &sample).await?;
         let mut features = features::read_current(&sample.paths(), &kind_of).await?;
         features.left_out.extend(sample.left_out);
-        let mut report = compare(&features)?.beyond_chance();
-        report.rows = sample.rows;
+        let mut report = compare(&features, &repetition)?.beyond_chance();
+        report.rows = sample.source.rows;
         for part in parts {
             let sample = self.sample(&mut selected, &SqlPeriod::absolute(*part)).await?;
-            let compared = compare(&features::read_current(&sample.paths(), &kind_of).await?)?;
-            report.add_period(*part, sample.rows, compared.beyond_chance());
+            let of_part = self.repetition(repetition.columns.clone(), &sample).await?;
+            let compared = compare(&features::read_current(&sample.paths(), &kind_of).await?, &of_part)?;
+            report.add_period(*part, sample.source.rows, compared.beyond_chance());
         }
         Ok(report)
     }
 
-    /// Counts all rows, and those of jobs.
-    async fn count(&self, table: &str) -> Result<[f64; 2], Error> {
-        self.two_numbers(["count(*)", &format!("count(*) FILTER (WHERE {OF_JOBS})")], table).await
+    /// Counts all rows, those of jobs, and those that are not the first of their request.
+    async fn count(&self, table: &str) -> Result<[f64; 3], Error> {
+        let of_jobs = format!("count(*) FILTER (WHERE {OF_JOBS})");
+        self.numbers(["count(*)", &of_jobs, "count(*) FILTER (WHERE \"row\" > 0)"], table).await
     }
 
-    async fn two_numbers(&self, [one, other]: [&str; 2], table: &str) -> Result<[f64; 2], Error> {
-        let file = (self.query)(format!("SELECT {one} AS one, {other} AS other FROM {table}")).await?;
+    async fn numbers<const N: usize>(&self, aggregates: [&str; N], table: &str) -> Result<[f64; N], Error> {
+        let named: [String; N] = std::array::from_fn(|place| format!("{} AS n{place}", aggregates[place]));
+        let file = (self.query)(format!("SELECT {} FROM {table}", named.join(", "))).await?;
         let counted = features::read_current(&[path_of(&file)], |_| None).await?;
-        Ok(["one", "other"].map(|name| match counted.by_name.get(name) {
+        Ok(std::array::from_fn(|place| match counted.by_name.get(&format!("n{place}")) {
             Some(Feature { values: ColumnValues::Numbers(numbers), .. }) => {
                 numbers.first().copied().unwrap_or_default()
             }
@@ -268,8 +290,7 @@ where
             let as_bytes = format!("coalesce({bytes}, CAST({texts} AS BYTEA))");
             let as_texts = format!("coalesce({texts}, TRY_CAST({bytes} AS VARCHAR))");
             let counts = [&as_bytes, &as_texts].map(|values| format!("count({values})"));
-            let [present, of_texts] =
-                self.two_numbers([&counts[0], &counts[1]], &format!("({select})")).await?;
+            let [present, of_texts] = self.numbers([&counts[0], &counts[1]], &format!("({select})")).await?;
             let (has_files, name) =
                 (2.0 * of_texts <= present, twin.filter(|it| it.len() < binary.len()).unwrap_or(binary));
             columns.retain(|(_, name, _)| name != binary && Some(name) != twin);
@@ -278,13 +299,13 @@ where
         Ok(columns)
     }
 
-    async fn sample(&self, selected: &mut Selected<'_>, period: &SqlPeriod) -> Result<Sample, Error> {
-        let (wildcards, version) = (selected.wildcards, selected.version);
+    /// Leaves out the rows of job runs that were repeated.
+    async fn rows_of(&self, period: &SqlPeriod, version: Option<&str>) -> Result<PeriodRows, Error> {
         let mut table = format!("\"{}\" WHERE outcome = 'OK' AND {}", self.model, period.start);
         table.extend(period.end.as_ref().map(|end| format!(" AND {end}")));
         table.extend(version.map(|version| format!(" AND version = '{}'", version.replace('\'', "''"))));
         table.extend(self.condition.map(|condition| format!(" AND ({condition})")));
-        let [mut rows, of_jobs] = self.count(&table).await?;
+        let [mut rows, of_jobs, further] = self.count(&table).await?;
         if of_jobs > 0.0 {
             let runs = format!(
                 "SELECT DISTINCT principal, parameters FROM \"{}\" WHERE {OF_JOBS} AND {}",
@@ -293,14 +314,22 @@ where
             let superseded = Superseded::in_file((self.query)(runs).await?.path()).await?;
             if !superseded.is_empty() {
                 table.extend(superseded.conditions().map(|condition| format!(" AND {condition}")));
-                [rows, _] = self.count(&table).await?;
+                [rows, ..] = self.count(&table).await?;
             }
         }
-        let mut sample = Sample { rows: rows as u64, files: Vec::new(), left_out: BTreeMap::new() };
-        if sample.rows < ROWS_MIN {
+        Ok(PeriodRows { sql: table, rows: rows as u64, has_batches: further > 0.0 })
+    }
+
+    async fn sample(&self, selected: &mut Selected<'_>, period: &SqlPeriod) -> Result<Sample, Error> {
+        let wildcards = selected.wildcards;
+        let source = self.rows_of(period, selected.version).await?;
+        let table = source.sql.clone();
+        let rows = source.rows as f64;
+        let mut sample = Sample { source, files: Vec::new(), left_out: BTreeMap::new() };
+        if sample.source.rows < ROWS_MIN {
             return Ok(sample);
         }
-        let at_most = |most: u64| match sample.rows > most {
+        let at_most = |most: u64| match sample.source.rows > most {
             true => format!("SELECT {wildcards} FROM {table} AND random() < {}", most as f64 / rows),
             false => format!("SELECT {wildcards} FROM {table}"),
         };

@@ -9,7 +9,7 @@ use starling_proto::admin::{ColumnDrift, DriftPeriod, DriftResponse, DriftShare,
 use starling_rows::features::{Feature, Kind, Measured, UNKNOWN_WORDS, Vocabulary};
 use starling_statistics::drift::shares::BinShares;
 use starling_statistics::drift::summary::Summary;
-use starling_statistics::drift::{ColumnValues, Drift, DriftMethod, embedding};
+use starling_statistics::drift::{ColumnValues, Divisors, Drift, DriftMethod, embedding};
 use starling_statistics::quality::Period;
 
 use crate::ScoringError;
@@ -89,11 +89,12 @@ fn compare(
     name: String,
     baseline: &ReferenceColumn,
     current: &ColumnValues,
+    divisors: Divisors,
 ) -> Result<Option<ComparedColumn>, ScoringError> {
     let summary = baseline.summary();
     let current = summary.in_common_precision(current);
     let found = summary
-        .drift(baseline.count, &current)
+        .drift_with(baseline.count, &current, divisors)
         .map_err(|error| ScoringError::Setup(format!("{name}: {error}")))?;
     Ok(found.map(|drift| ComparedColumn {
         column: column.to_owned(),
@@ -114,7 +115,9 @@ fn compare_measurements(
     let mut all = Vec::new();
     for (name, earlier) in &baseline.measurements {
         let Some(values) = current.by_name.get(name) else { continue };
-        let Some(mut compared) = compare(column, format!("{column} {name}"), earlier, values)? else {
+        let Some(mut compared) =
+            compare(column, format!("{column} {name}"), earlier, values, Divisors::NONE)?
+        else {
             continue;
         };
         if let (UNKNOWN_WORDS, ColumnValues::Numbers(shares)) = (name.as_str(), values) {
@@ -156,12 +159,15 @@ impl DriftReport {
         column: &str,
         baseline: &ReferenceColumn,
         current: &Feature,
+        divisors: Divisors,
     ) -> Result<(), ScoringError> {
         let present = current.count();
         let is_same_kind =
             current.measured.as_ref().is_some_and(|it| kind_of(baseline).as_ref() == Some(&it.kind));
         let found = match (baseline.kind, &current.measured) {
-            (None, None) => Vec::from_iter(compare(column, column.to_owned(), baseline, &current.values)?),
+            (None, None) => {
+                Vec::from_iter(compare(column, column.to_owned(), baseline, &current.values, divisors)?)
+            }
             (Some(_), Some(measured)) if is_same_kind => compare_measurements(column, baseline, measured)?,
             (None, Some(_)) => {
                 self.leave_out(
@@ -191,7 +197,13 @@ impl DriftReport {
                 (Summary::Categories { named, other: 0 }, baseline.count + baseline.missing);
             let baseline = ReferenceColumn::new(summary, rows, 0, baseline.source.clone());
             let current = ColumnValues::Categories(presence(present, current.missing));
-            self.columns.extend(compare(column, format!("{column}{IS_MISSING}"), &baseline, &current)?);
+            self.columns.extend(compare(
+                column,
+                format!("{column}{IS_MISSING}"),
+                &baseline,
+                &current,
+                divisors,
+            )?);
         }
         Ok(())
     }
@@ -352,7 +364,7 @@ mod tests {
         let baseline: ReferenceColumn = serde_json::from_str(&stored).unwrap();
         let now = features::read_current(&write("now.jsonl", now), |_| kind_of(&baseline)).await.unwrap();
         let mut report = DriftReport::default();
-        report.add("x", &baseline, &now.by_name["x"]).unwrap();
+        report.add("x", &baseline, &now.by_name["x"], Divisors::NONE).unwrap();
         report.beyond_chance().into_response().columns.into_iter().map(|it| (it.name, it.drifted)).collect()
     }
 

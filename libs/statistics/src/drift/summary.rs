@@ -10,8 +10,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 
 use super::{
-    ColumnValues, Drift, DriftMethod, EXPECTED_MIN, SIGNIFICANCE_LEVEL, SMALL_MAX, WORDS_MAX, deviation,
-    distance_p_value, has_more_values, homogeneity, jensen_shannon, sorted,
+    ColumnValues, Divisors, Drift, DriftMethod, EXPECTED_MIN, SIGNIFICANCE_LEVEL, SMALL_MAX, WORDS_MAX,
+    deviation, distance_p_value, has_more_values, homogeneity, jensen_shannon, sorted,
 };
 use crate::InferenceError;
 
@@ -110,12 +110,23 @@ impl Summary {
     /// Compares values with the summary of a reference of `rows` rows. `None` if either has no values to compare, or
     /// if the values are strings and the reference has numbers.
     pub fn drift(&self, rows: u64, current: &ColumnValues) -> Result<Option<Drift>, InferenceError> {
+        self.drift_with(rows, current, Divisors::NONE)
+    }
+
+    /// Like [`Self::drift`], for rows that depend on each other. Only the p-value differs.
+    pub fn drift_with(
+        &self,
+        rows: u64,
+        current: &ColumnValues,
+        divisors: Divisors,
+    ) -> Result<Option<Drift>, InferenceError> {
         let is_small = rows <= SMALL_MAX as u64;
         Ok(match (self, current) {
             (Self::Numbers(bins), ColumnValues::Numbers(numbers)) if !numbers.is_empty() => {
                 let numbers = sorted(numbers);
                 let distance = largest_gap(bins, &numbers);
-                let p_value = distance_p_value(distance, total(bins) as usize, numbers.len());
+                let (before, now) = divisors.apply(total(bins) as u64, numbers.len() as u64);
+                let p_value = distance_p_value(distance, before.ceil() as usize, now.ceil() as usize);
                 Some(match is_small {
                     true => DriftMethod::KolmogorovSmirnov.found(p_value, p_value),
                     false => DriftMethod::KolmogorovSmirnovDistance.found(distance, p_value),
@@ -128,7 +139,7 @@ impl Summary {
                     return Ok(None);
                 }
                 let (reference, current) = with_other(named, *other, current);
-                let p_value = categories_p_value(&reference, &current)?;
+                let p_value = categories_p_value(&reference, &current, divisors)?;
                 Some(match is_small {
                     true => DriftMethod::ChiSquared.found(p_value, p_value),
                     false => DriftMethod::JensenShannon.found(jensen_shannon(&reference, &current), p_value),
@@ -301,16 +312,17 @@ fn unnamed_rows_max(named: &BTreeMap<String, u64>) -> u64 {
 fn categories_p_value(
     reference: &BTreeMap<String, u64>,
     current: &BTreeMap<String, u64>,
+    divisors: Divisors,
 ) -> Result<f64, InferenceError> {
-    let (before, now) = (reference.values().sum::<u64>() as f64, current.values().sum::<u64>() as f64);
+    let (before, now) = divisors.apply(reference.values().sum(), current.values().sum());
     let (expected, smaller) = (now / (before + now), before.min(now) / (before + now));
     let cell = |(name, count): (&String, &u64)| {
-        let found = current.get(name).copied().unwrap_or_default() as f64;
-        (found, found + *count as f64)
+        let (earlier, found) = divisors.apply(*count, current.get(name).copied().unwrap_or_default());
+        (found, found + earlier)
     };
     let is_rare = |(_, both): &(f64, f64)| *both > 0.0 && both * smaller < EXPECTED_MIN;
     let mut rare: Vec<(f64, f64)> = reference.iter().map(cell).filter(is_rare).collect();
-    let frequent = homogeneity(reference, current)?;
+    let frequent = homogeneity(reference, current, divisors)?;
     if rare.is_empty() {
         return Ok(frequent);
     }

@@ -1,0 +1,99 @@
+//! Lets p-values count requests instead of rows if values repeat within requests, since the tests assume independent rows.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+
+use starling_rows::{RowsError, features};
+use starling_statistics::drift::Divisors;
+use tempfile::NamedTempFile;
+
+use super::{LoggedRows, ROWS_MAX, ROWS_MIN, Sample, Selected, names_column, path_of, quoted};
+use crate::ScoringError;
+
+pub(super) const TOO_FEW_REQUESTS: &str =
+    "it is the same in all rows of a request, and there are too few requests";
+const REQUEST: &str = "(request)";
+const PROBED_PER_REQUEST: usize = 10;
+const PROBED_MAX: usize = 5_000;
+
+/// How the rows of one period depend on each other.
+pub(super) struct Repetition {
+    /// The columns that are the same in all rows of a request.
+    pub(super) columns: BTreeSet<String>,
+    has_few_requests: bool,
+    /// The mean size of a row's request; 1 if rows count as independent.
+    request_rows: f64,
+    sampled_share: f64,
+}
+
+impl Repetition {
+    fn repeats(&self, column: &str) -> bool {
+        self.columns.iter().any(|name| names_column(name, column))
+    }
+
+    /// `None` if the column cannot be compared.
+    fn divisor(&self, column: &str) -> Option<f64> {
+        let is_comparable = !self.has_few_requests || !self.repeats(column);
+        is_comparable.then_some(1.0 + self.sampled_share * (self.request_rows - 1.0))
+    }
+
+    pub(super) fn against_period(&self, earlier: &Self, column: &str) -> Option<Divisors> {
+        Some(Divisors { reference: earlier.divisor(column)?, current: self.divisor(column)? })
+    }
+
+    /// A training table repeats the same columns as the requests.
+    pub(super) fn against_table(&self, rows: u64, column: &str) -> Option<Divisors> {
+        let most = if self.repeats(column) { rows as f64 / ROWS_MIN as f64 } else { 1.0 };
+        Some(Divisors { reference: self.request_rows.min(most).max(1.0), current: self.divisor(column)? })
+    }
+}
+
+impl<Query, Error> LoggedRows<'_, Query>
+where
+    Query: AsyncFn(String) -> Result<NamedTempFile, Error>,
+    Error: From<ScoringError> + From<RowsError> + Display,
+{
+    /// Probes the first rows of some requests.
+    pub(super) async fn find_repetition(
+        &self,
+        selected: &Selected<'_>,
+        sample: &Sample,
+    ) -> Result<Repetition, Error> {
+        if !sample.source.has_batches {
+            return self.repetition(BTreeSet::new(), sample).await;
+        }
+        let request = quoted(REQUEST);
+        let mut columns = vec![request.clone()];
+        let without_files = selected.columns.iter().filter(|(_, _, has_files)| !has_files);
+        columns.extend(without_files.map(|(value, name, _)| format!("{value} AS {}", quoted(name))));
+        let probe = (self.query)(format!(
+            "SELECT {} FROM (SELECT decision AS {request}, {} FROM {} AND \"row\" < {PROBED_PER_REQUEST}) LIMIT {PROBED_MAX}",
+            columns.join(", "),
+            selected.wildcards,
+            sample.source.sql
+        ))
+        .await?;
+        self.repetition(features::repeating(path_of(&probe), REQUEST).await?, sample).await
+    }
+
+    /// For a period in which these columns are known to repeat.
+    pub(super) async fn repetition(
+        &self,
+        columns: BTreeSet<String>,
+        sample: &Sample,
+    ) -> Result<Repetition, Error> {
+        let rows = sample.source.rows as f64;
+        let sampled_share = (ROWS_MAX as f64 / rows).min(1.0);
+        let independent = Repetition { columns, has_few_requests: false, request_rows: 1.0, sampled_share };
+        if independent.columns.is_empty() || sample.files.is_empty() {
+            return Ok(independent);
+        }
+        let sizes = format!("(SELECT count(*) AS size FROM {} GROUP BY decision)", sample.source.sql);
+        let [requests, squares] = self.numbers(["count(*)", "sum(size * size)"], &sizes).await?;
+        Ok(if requests < ROWS_MIN as f64 {
+            Repetition { has_few_requests: true, ..independent }
+        } else {
+            Repetition { request_rows: squares / rows, ..independent }
+        })
+    }
+}
