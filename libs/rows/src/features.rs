@@ -94,6 +94,23 @@ pub async fn columns(path: String) -> Result<Vec<(String, bool)>, RowsError> {
         .collect())
 }
 
+/// Reads a small table as rows of texts. NULL is an empty text.
+pub async fn text_rows(path: String) -> Result<Vec<Vec<String>>, RowsError> {
+    let mut rows: Vec<Vec<String>> = Vec::new();
+    let mut rows_read = BTreeMap::<String, usize>::new();
+    for_each_column(&[path], |name, column| {
+        let first = rows_read.entry(name.to_owned()).or_default();
+        rows.resize_with(*first + column.len(), Vec::new);
+        for (row, text) in rows[*first..].iter_mut().zip(cast(column, &DataType::Utf8)?.as_string::<i32>()) {
+            row.push(text.unwrap_or_default().to_owned());
+        }
+        *first += column.len();
+        Ok(())
+    })
+    .await?;
+    Ok(rows)
+}
+
 async fn open(path: String) -> Result<Source, RowsError> {
     let nobody = Arc::new(Quarantine::new(None, u64::MAX));
     Source::open(&Selection { from: vec![path], ..Selection::default() }, nobody).await

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use prost::Message;
 use starling_control::inference_log::drift_reference::DriftReference;
+use starling_control::inference_log::logged_outputs::LoggedOutputs;
 use starling_control::inference_log::worker_protocol::{Baseline, DriftQuestion, DriftResult, LogWorkReply};
 use starling_proto::admin::{DriftResponse, DriftVerdict};
 use starling_rows::RowsError;
@@ -24,11 +25,12 @@ const ALERT_LAST: Duration = Duration::from_hours(24);
 pub(super) async fn for_alerts(
     recording: LoggedTables,
     reference: Option<&str>,
+    outputs: &LoggedOutputs,
 ) -> Result<DriftResult, RowsError> {
     let query = async |sql| run_query(&recording, sql).await;
     let reference = reference.map(parse).transpose()?;
     let ignored = reference.as_ref().map(DriftReference::ignored).unwrap_or_default();
-    let logged = LoggedRows { model: &recording.model, condition: None, ignored: &ignored, query };
+    let logged = LoggedRows { model: &recording.model, condition: None, outputs, ignored: &ignored, query };
     let (before, now) =
         (SqlPeriod::between(default_reach(ALERT_LAST), ALERT_LAST), SqlPeriod::last(ALERT_LAST));
     let or_empty = |report| match report {
@@ -51,12 +53,17 @@ pub(super) async fn compare(
     question: DriftQuestion,
     out: &Path,
 ) -> Result<LogWorkReply, RowsError> {
-    let DriftQuestion { last, until_unix_us, baseline, condition, parts } = question;
+    let DriftQuestion { last, until_unix_us, baseline, condition, parts, outputs } = question;
     let query = async |sql| run_query(&recording, sql).await;
     let ignored =
         if let Baseline::Reference(reference) = &baseline { parse(reference)?.ignored() } else { Vec::new() };
-    let logged =
-        LoggedRows { model: &recording.model, condition: condition.as_deref(), ignored: &ignored, query };
+    let logged = LoggedRows {
+        model: &recording.model,
+        condition: condition.as_deref(),
+        outputs: &outputs,
+        ignored: &ignored,
+        query,
+    };
     let period = |start: Duration, end: Duration| SqlPeriod::before(until_unix_us, start, end);
     let now = period(last, Duration::ZERO);
     let report = match &baseline {

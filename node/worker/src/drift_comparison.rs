@@ -11,6 +11,7 @@ use starling_control::duration;
 use starling_control::inference_log::drift_reference::{
     ColumnKind, DriftReference, IS_IGNORED, ReferenceColumn, split_element,
 };
+use starling_control::inference_log::logged_outputs::LoggedOutputs;
 use starling_rows::RowsError;
 use starling_rows::features::{self, DeclaredColumns, Feature, FeatureSet, Kind};
 use starling_rows::inference_log::reruns::{OF_JOBS, Superseded};
@@ -102,6 +103,7 @@ pub struct LoggedRows<'a, Query> {
     pub condition: Option<&'a str>,
     /// Columns that are not compared with an earlier period.
     pub ignored: &'a [String],
+    pub outputs: &'a LoggedOutputs,
     /// Runs SQL, and returns the result as a Parquet file.
     pub query: Query,
 }
@@ -127,11 +129,12 @@ impl Sample {
         self.files.iter().map(path_of).collect()
     }
 
-    fn require_enough(self, period: &SqlPeriod, version: Option<&str>) -> Result<Self, ScoringError> {
+    fn require_enough(self, period: &SqlPeriod, versions: &[String]) -> Result<Self, ScoringError> {
         if !self.files.is_empty() {
             return Ok(self);
         }
-        let of_version = version.map(|version| format!(" for version {version}")).unwrap_or_default();
+        let of_version =
+            versions.first().map(|version| format!(" for version {version}")).unwrap_or_default();
         Err(ScoringError::TooFewRows(format!(
             "there are {} logged rows {}{of_version}, and at least {ROWS_MIN} are needed; choose other times",
             self.source.rows, period.description
@@ -143,9 +146,18 @@ impl Sample {
 struct Selected<'a> {
     /// In SQL.
     wildcards: &'a str,
-    version: Option<&'a str>,
+    /// Empty for all.
+    versions: &'a [String],
+    /// The outputs, if they come from fewer versions than the inputs.
+    outputs: Option<Box<Self>>,
     /// The expression of each column, its name, and whether it has files. Empty until a period has had enough rows.
     columns: Vec<(String, String, bool)>,
+}
+
+impl<'a> Selected<'a> {
+    fn new(wildcards: &'a str, versions: &'a [String]) -> Self {
+        Self { wildcards, versions, outputs: None, columns: Vec::new() }
+    }
 }
 
 impl<Query, Error> LoggedRows<'_, Query>
@@ -161,8 +173,16 @@ where
         parts: &[Period],
         declared: &DeclaredColumns,
     ) -> Result<DriftReport, Error> {
-        let mut selected = Selected { wildcards: "inputs.*, outputs.*", version: None, columns: Vec::new() };
-        let sample = self.sample(&mut selected, before).await?.require_enough(before, None)?;
+        let versions = self.comparable_versions(before, now).await?;
+        let mut selected = if versions.is_empty() {
+            Selected::new("inputs.*, outputs.*", &[])
+        } else {
+            Selected {
+                outputs: Some(Box::new(Selected::new("outputs.*", &versions))),
+                ..Selected::new("inputs.*", &[])
+            }
+        };
+        let sample = self.sample(&mut selected, before).await?.require_enough(before, &[])?;
         let earlier = self.find_repetition(&selected, &sample).await?;
         let mut before = features::read_baseline(&sample.paths(), declared).await?;
         require_columns(&declared.categorical, before.by_name.keys().map(String::as_str))?;
@@ -226,8 +246,7 @@ where
             let mut measured = reference.columns.iter().filter(|(_, column)| column.kind.is_some());
             kind_of(measured.find(|(name, _)| *name == logged || is_logged_as(logged, name, reference))?.1)
         };
-        let selected =
-            Selected { wildcards: "inputs.*", version: Some(&reference.version), columns: Vec::new() };
+        let selected = Selected::new("inputs.*", std::slice::from_ref(&reference.version));
         self.compare(selected, now, parts, kind_of, compare).await
     }
 
@@ -240,7 +259,7 @@ where
         kind_of: impl Fn(&str) -> Option<Kind>,
         compare: impl Fn(&FeatureSet, &Repetition) -> Result<DriftReport, ScoringError>,
     ) -> Result<DriftReport, Error> {
-        let sample = self.sample(&mut selected, now).await?.require_enough(now, selected.version)?;
+        let sample = self.sample(&mut selected, now).await?.require_enough(now, selected.versions)?;
         let repetition = self.find_repetition(&selected, &sample).await?;
         let mut features = features::read_current(&sample.paths(), &kind_of).await?;
         features.left_out.extend(sample.left_out);
@@ -300,10 +319,12 @@ where
     }
 
     /// Leaves out the rows of job runs that were repeated.
-    async fn rows_of(&self, period: &SqlPeriod, version: Option<&str>) -> Result<PeriodRows, Error> {
+    async fn rows_of(&self, period: &SqlPeriod, versions: &[String]) -> Result<PeriodRows, Error> {
         let mut table = format!("\"{}\" WHERE outcome = 'OK' AND {}", self.model, period.start);
         table.extend(period.end.as_ref().map(|end| format!(" AND {end}")));
-        table.extend(version.map(|version| format!(" AND version = '{}'", version.replace('\'', "''"))));
+        let versions =
+            Vec::from_iter(versions.iter().map(|version| format!("'{}'", version.replace('\'', "''"))));
+        table.extend((!versions.is_empty()).then(|| format!(" AND version IN ({})", versions.join(", "))));
         table.extend(self.condition.map(|condition| format!(" AND ({condition})")));
         let [mut rows, of_jobs, further] = self.count(&table).await?;
         if of_jobs > 0.0 {
@@ -320,9 +341,50 @@ where
         Ok(PeriodRows { sql: table, rows: rows as u64, has_batches: further > 0.0 })
     }
 
+    async fn text_rows(&self, sql: String) -> Result<Vec<Vec<String>>, Error> {
+        let file = (self.query)(sql).await?;
+        Ok(features::text_rows(path_of(&file)).await?)
+    }
+
+    /// The versions with the same classes as the one that has most current rows. Empty if all outputs are comparable.
+    async fn comparable_versions(&self, before: &SqlPeriod, now: &SqlPeriod) -> Result<Vec<String>, Error> {
+        if !self.outputs.has_classes() {
+            return Ok(Vec::new());
+        }
+        let both = self.rows_of(&SqlPeriod { start: before.start.clone(), ..now.clone() }, &[]).await?;
+        let sql = format!(
+            "SELECT version, count(*) FILTER (WHERE {}) AS recent FROM {} GROUP BY version ORDER BY recent DESC, version",
+            now.start, both.sql
+        );
+        let rows = self.text_rows(sql).await?;
+        let mut logged = rows.iter().filter_map(|row| row.first());
+        let alike = logged.next().map(|main| self.outputs.versions_like(main)).unwrap_or_default();
+        Ok(if logged.all(|version| alike.contains(version)) { Vec::new() } else { alike })
+    }
+
     async fn sample(&self, selected: &mut Selected<'_>, period: &SqlPeriod) -> Result<Sample, Error> {
+        let mut sample = self.sample_columns(selected, period).await?;
+        if let Some(outputs) = &mut selected.outputs
+            && !sample.files.is_empty()
+        {
+            let Sample { files, left_out, .. } = self.sample_columns(outputs, period).await?;
+            if files.is_empty() {
+                let versions = listed(outputs.versions.iter().map(String::as_str));
+                let reason = format!(
+                    "the versions with the current classes ({versions}) have too few rows {}",
+                    period.description
+                );
+                sample.left_out.insert("outputs".to_owned(), reason);
+            }
+            sample.files.extend(files);
+            sample.left_out.extend(left_out);
+        }
+        Ok(sample)
+    }
+
+    async fn sample_columns(&self, selected: &mut Selected<'_>, period: &SqlPeriod) -> Result<Sample, Error> {
         let wildcards = selected.wildcards;
-        let source = self.rows_of(period, selected.version).await?;
+        let source = self.rows_of(period, selected.versions).await?;
         let table = source.sql.clone();
         let rows = source.rows as f64;
         let mut sample = Sample { source, files: Vec::new(), left_out: BTreeMap::new() };

@@ -78,9 +78,10 @@ async fn execute(request: LogWork) -> Result<LogWorkReply, RowsError> {
                 answer(&sql, &recordings, &extra_tables, format, &out).await?;
             return Ok(LogWorkReply::Done { rows, columns });
         }
-        LogWork::Drift { model, tables, reference } => {
+        LogWork::Drift { model, tables, reference, outputs } => {
             let found =
-                Box::pin(drift::for_alerts(LoggedTables { model, tables }, reference.as_deref())).await;
+                Box::pin(drift::for_alerts(LoggedTables { model, tables }, reference.as_deref(), &outputs))
+                    .await;
             return found.map(LogWorkReply::Looked);
         }
         LogWork::CompareDrift { model, tables, question, out } => {

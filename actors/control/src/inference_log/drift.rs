@@ -15,6 +15,7 @@ use starling_proto::peer::node_report::Drift;
 use tokio::time::Instant;
 
 use super::drift_reference::{DriftReference, orphans};
+use super::logged_outputs::LoggedOutputs;
 use super::losses::micros;
 use super::node_log::{InferenceLog, InferenceLogError, InferenceLogInner, call_worker, captures, work};
 use super::worker_protocol::{Baseline, DriftQuestion, DriftResult, LogWork, LogWorkReply};
@@ -164,7 +165,9 @@ async fn keep_looking(record: Arc<InferenceLogInner>, looks: Arc<DriftResults>) 
             }
             let mut gaps = Vec::new();
             let tables = record.tables_of(&model, &mut gaps).await;
-            let reply = call_worker(&LogWork::Drift { model: model.clone(), tables, reference: spec }).await;
+            let outputs = LoggedOutputs::from_state(&state, &model);
+            let reply =
+                call_worker(&LogWork::Drift { model: model.clone(), tables, reference: spec, outputs }).await;
             let is_incomplete = !gaps.is_empty() || reply.is_err();
             let found = match reply {
                 Ok(LogWorkReply::Looked(found)) => found,

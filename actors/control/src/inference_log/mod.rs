@@ -27,6 +27,7 @@ mod joined_rows;
 pub mod journal;
 mod labels;
 mod list_rows;
+pub mod logged_outputs;
 mod losses;
 mod named_tables;
 pub mod names;

@@ -9,6 +9,7 @@ use starling_domain::models::TensorSpec;
 use starling_engine::thread_priority::Priority;
 use starling_proto::admin::AnswerFormat;
 
+use super::logged_outputs::LoggedOutputs;
 use super::quality::QualityWork;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -92,6 +93,8 @@ pub enum LogWork {
         tables: Vec<String>,
         /// The `spec` of the main version's `DriftReference`, as JSON.
         reference: Option<String>,
+        #[serde(default)]
+        outputs: LoggedOutputs,
     },
     /// Compare the distribution of each column of a model with a baseline.
     CompareDrift {
@@ -270,6 +273,8 @@ pub struct DriftQuestion {
     pub condition: Option<String>,
     /// Parts of the current period that are also compared.
     pub parts: Vec<starling_statistics::quality::Period>,
+    #[serde(default)]
+    pub outputs: LoggedOutputs,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

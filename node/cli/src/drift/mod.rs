@@ -11,8 +11,10 @@ use serde_json::json;
 use starling_api::client::connection::admin;
 use starling_control::duration;
 use starling_control::inference_log::drift_reference::DriftReference;
+use starling_control::inference_log::logged_outputs::LoggedOutputs;
 use starling_control::periods::Every;
-use starling_proto::admin::{DriftRequest, DriftResponse};
+use starling_engine::output_classes;
+use starling_proto::admin::{DriftRequest, DriftResponse, ListRequest};
 use starling_rows::features::DeclaredColumns;
 use starling_worker::drift_comparison::{LoggedRows, SqlPeriod, default_reach, names_column};
 use tonic::Code;
@@ -189,7 +191,24 @@ async fn with_reference(
     }
 }
 
-/// Uses only SQL, so it works with the nodes of every release.
+async fn logged_outputs(server: &str, model: &str) -> Result<LoggedOutputs, CliError> {
+    let mut outputs = LoggedOutputs::new(reference::redacted_names(server, model, true).await?);
+    // The log can be read without a quorum, and after its model was deleted.
+    let models =
+        match admin(server).await?.list_models(ListRequest { model: model.to_owned(), stale: true }).await {
+            Err(status) if status.code() == Code::NotFound => Vec::new(),
+            found => found?.into_inner().models,
+        };
+    for version in models.iter().flat_map(|model| &model.versions) {
+        outputs.add_version(
+            &version.label,
+            &output_classes::from_either(&version.classes, version.named_classes.as_ref()),
+        );
+    }
+    Ok(outputs)
+}
+
+/// Compares by SQL, so it works with the nodes of every release.
 async fn with_earlier_period(
     server: &str,
     against: Duration,
@@ -201,9 +220,16 @@ async fn with_earlier_period(
             "--against must be longer than --last: it is what came before".to_owned(),
         ));
     }
+    let outputs = logged_outputs(server, &args.model).await?;
     let query = async |sql| recorded(server, sql).await;
     let ignored = args.table.ignore.as_deref().unwrap_or_default();
-    let logged = LoggedRows { model: &args.model, condition: args.r#where.as_deref(), ignored, query };
+    let logged = LoggedRows {
+        model: &args.model,
+        condition: args.r#where.as_deref(),
+        outputs: &outputs,
+        ignored,
+        query,
+    };
     let end = periods.until_us.unwrap_or_else(|| Timestamp::now().as_microsecond());
     let parts = periods.every.map(|every| every.for_drift(args.last, end, &periods.zone)).transpose();
     let parts = parts.map_err(|error| CliError::Local(format!("--every: {error}")))?.unwrap_or_default();

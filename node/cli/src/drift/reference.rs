@@ -74,7 +74,7 @@ pub(super) async fn summarize(
     })?;
     let mut inputs = table_request::input_columns(&signature).into_iter().map(with_gaps).collect::<Vec<_>>();
     add_categories(server, ModelSampleRequest { model: model.to_owned(), ordinal }, &mut inputs).await?;
-    let declared = redacted_names(server, model).await?;
+    let declared = redacted_names(server, model, false).await?;
     let redacted = names::matching(&declared, inputs.iter().map(|input| input.name.as_str()));
     let is_redacted = |input: &ColumnSpec| redacted.contains(input.name.as_str());
     let mut read = read(table, &inputs, is_redacted, args, named).await?;
@@ -253,8 +253,8 @@ fn remark_on_kinds(reference: &DriftReference) {
 }
 
 /// The names that the model's `capture` drops or hashes.
-async fn redacted_names(server: &str, model: &str) -> Result<Vec<String>, CliError> {
-    let request = GetResourceRequest { kind: Capture::NAME.to_owned(), name: model.to_owned(), stale: false };
+pub(super) async fn redacted_names(server: &str, model: &str, stale: bool) -> Result<Vec<String>, CliError> {
+    let request = GetResourceRequest { kind: Capture::NAME.to_owned(), name: model.to_owned(), stale };
     let document = match resources(server).await?.get_resource(request).await {
         Err(status) if status.code() == Code::NotFound => return Ok(Vec::new()),
         capture => capture?.into_inner().document,

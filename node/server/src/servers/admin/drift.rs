@@ -6,6 +6,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use serde_json::json;
 use starling_control::inference_log::drift_reference::DriftReference;
+use starling_control::inference_log::logged_outputs::LoggedOutputs;
 use starling_control::inference_log::node_log::InferenceLogError;
 use starling_control::inference_log::worker_protocol::{Baseline, DriftQuestion};
 use starling_control::periods::{self, Every};
@@ -58,6 +59,7 @@ pub(super) async fn compare(
     let question = DriftQuestion {
         last,
         until_unix_us: until_unix_us.or_else(|| every.map(|_| end)),
+        outputs: LoggedOutputs::from_state(&state, &request.model),
         parts: parts.unwrap_or_default(),
         baseline: match &reference {
             Some(reference) => Baseline::Reference(json!(reference).to_string()),

@@ -1,0 +1,59 @@
+//! What drift needs to know about the outputs of a model's versions.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use starling_domain::State;
+use starling_domain::models::OutputClasses;
+
+use super::cases::redacted_names;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct LoggedOutputs {
+    /// By version and output. Versions without named classes are left out.
+    classes: BTreeMap<String, BTreeMap<String, Vec<String>>>,
+    /// The names that `capture` drops or hashes.
+    pub redacted: Vec<String>,
+}
+
+impl LoggedOutputs {
+    pub fn new(redacted: Vec<String>) -> Self {
+        Self { classes: BTreeMap::new(), redacted }
+    }
+
+    pub fn from_state(state: &State, model: &str) -> Self {
+        let mut outputs = Self::new(redacted_names(state, model));
+        for version in state.models.get(model).into_iter().flat_map(|model| model.versions.values()) {
+            outputs.add_version(version.label.as_str(), version.classes.as_deref().unwrap_or_default());
+        }
+        outputs
+    }
+
+    /// Of a picked element, only its own class counts.
+    pub fn add_version(&mut self, label: &str, outputs: &[OutputClasses]) {
+        for output in outputs {
+            let classes = output
+                .pick
+                .as_ref()
+                .map_or_else(|| output.classes.clone(), |pick| Vec::from_iter(pick.class.clone()));
+            if !classes.is_empty() {
+                self.classes.entry(label.to_owned()).or_default().insert(output.output.clone(), classes);
+            }
+        }
+    }
+
+    pub fn has_classes(&self) -> bool {
+        !self.classes.is_empty()
+    }
+
+    /// The versions with the same classes as this one; empty if it names none.
+    pub fn versions_like(&self, label: &str) -> Vec<String> {
+        let own = self.classes.get(label);
+        self.classes
+            .iter()
+            .filter(|(_, classes)| Some(*classes) == own)
+            .map(|(label, _)| label.clone())
+            .collect()
+    }
+}
