@@ -3,6 +3,7 @@
 
 pub mod embedding;
 pub mod mean_vector;
+pub mod predictions;
 mod psi;
 pub mod shares;
 pub mod summary;

@@ -3,10 +3,13 @@
 use std::path::Path;
 use std::time::Duration;
 
+use jiff::Timestamp;
 use prost::Message;
 use starling_control::inference_log::drift_reference::DriftReference;
 use starling_control::inference_log::logged_outputs::LoggedOutputs;
-use starling_control::inference_log::worker_protocol::{Baseline, DriftQuestion, DriftResult, LogWorkReply};
+use starling_control::inference_log::worker_protocol::{
+    Baseline, DriftQuestion, DriftResult, LogWorkReply, PredictionDrift,
+};
 use starling_proto::admin::{DriftResponse, DriftVerdict};
 use starling_rows::RowsError;
 use starling_rows::features::DeclaredColumns;
@@ -44,7 +47,15 @@ pub(super) async fn for_alerts(
     };
     let rows = report.rows.max(earlier.rows);
     let DriftVerdict { columns, drifted } = report.with_other_columns(earlier).verdict();
-    Ok(DriftResult { rows, columns, drifted })
+    let predictions = Box::pin(logged.prediction_drift(Timestamp::now().as_microsecond())).await;
+    let predictions = predictions.unwrap_or_else(|error| {
+        PredictionDrift::unknown(match error {
+            ScoringError::TooFewRows(why) => why,
+            // The error may quote logged values.
+            _ => format!("the check failed; `starling drift {}` shows why", recording.model),
+        })
+    });
+    Ok(DriftResult { rows, columns, drifted, predictions })
 }
 
 /// Writes a `DriftResponse` to the file.
@@ -74,7 +85,7 @@ pub(super) async fn compare(
                 .await
         }
     };
-    let response = match (report, baseline) {
+    let mut response = match (report, baseline) {
         (Ok(report), Baseline::Earlier(_)) => report.into_response(),
         (Ok(report), Baseline::Reference(_)) => {
             match logged
@@ -90,6 +101,8 @@ pub(super) async fn compare(
         (Err(ScoringError::TooFewRows(why)), _) => return Ok(LogWorkReply::NothingRecorded { why }),
         (Err(error), _) => return Err(RowsError::Refused(error.to_string())),
     };
+    let end_us = until_unix_us.unwrap_or_else(|| Timestamp::now().as_microsecond());
+    response.notes.extend(logged.note_on_predictions(last, end_us).await);
     std::fs::write(out, response.encode_to_vec())?;
     Ok(LogWorkReply::Done { rows: 0, columns: Vec::new() })
 }

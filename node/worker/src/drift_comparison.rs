@@ -1,5 +1,6 @@
 //! Compares logged rows with a reference or with an earlier period, for the command and for the node's worker.
 
+mod predictions;
 mod repetition;
 
 use std::collections::BTreeMap;

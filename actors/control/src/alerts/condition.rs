@@ -255,7 +255,8 @@ impl When {
         }
         let has_count = signal.is_of_requests()
             || signal.is_of_labels()
-            || matches!(signal, Signal::Drift | Signal::NonFiniteRatio);
+            || signal.is_drift()
+            || signal == Signal::NonFiniteRatio;
         if !has_count && self.min_requests > 0 {
             return Err(wrong(".minRequests", format!("does not apply to {}", signal.name())));
         }
@@ -349,6 +350,7 @@ fn amount(signal: Signal, name: &str, text: &Amount) -> Result<f64, FieldError> 
     let amount = signal.unit().read(&text.0).map_err(wrong)?;
     let range = match signal {
         _ if signal.is_fraction() && !(0.0..=1.0).contains(&amount) => "from 0 to 1, which is 100%",
+        Signal::PredictionDrift if amount < 1.0 => "a factor of 1 or more, such as 1.3",
         Signal::R2 if amount > 1.0 => "at most 1",
         _ if !matches!(signal, Signal::Bias | Signal::R2 | Signal::CustomMetric) && amount < 0.0 => {
             "0 or more"

@@ -56,7 +56,7 @@ pub(super) fn gap(condition: &AlertCondition, state: &State) -> Option<CoverageG
         });
     }
     let is_logged = |model: Cow<'_, str>| condition.applies_to(&model) && state.models.get(&model).is_some();
-    (condition.signal == Signal::Drift && !names_of(state, "Capture").any(is_logged)).then(|| CoverageGap {
+    (condition.signal.is_drift() && !names_of(state, "Capture").any(is_logged)).then(|| CoverageGap {
         state: "noData",
         why: "drift needs inference logging, and no model that the alert covers has `capture`".to_owned(),
     })

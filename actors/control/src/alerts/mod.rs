@@ -97,7 +97,9 @@ fn model_in(only: &str) -> Option<&str> {
 
 /// Whether the episodes of this alert are described by numbers alone.
 pub fn has_only_figures(document: &str) -> bool {
-    condition_of(document).is_ok_and(|it| it.signal.unit() != Unit::Fact && !it.signal.is_of_labels())
+    condition_of(document).is_ok_and(|it| {
+        it.signal.unit() != Unit::Fact && !it.signal.is_of_labels() && it.signal != Signal::PredictionDrift
+    })
 }
 
 impl Kind for Alert {
@@ -146,6 +148,7 @@ impl Kind for Alert {
             ) => FeatureLevel::new(16),
             Ok(Signal::Ndcg | Signal::Mrr | Signal::HitRate) => starling_domain::rollouts::CLICKS_SINCE,
             Ok(Signal::CustomMetric) => starling_domain::rollouts::CUSTOM_METRICS_SINCE,
+            Ok(Signal::PredictionDrift) => FeatureLevel::new(19),
             Ok(Signal::JobDatesMissing) => FeatureLevel::new(18),
             Ok(Signal::AutomationFailing) => FeatureLevel::new(13),
             Ok(signal) if signal.per() == [Per::Lookup] => FeatureLevel::new(14),

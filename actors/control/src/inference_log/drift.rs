@@ -85,6 +85,9 @@ impl DriftResults {
             named: found.drifted.iter().take(NAMED_MAX).cloned().collect(),
             drifted: u32::try_from(found.drifted.len()).unwrap_or(u32::MAX),
             incomplete: *is_incomplete,
+            prediction_factor: found.predictions.factor,
+            prediction_rows: found.predictions.rows,
+            prediction_description: found.predictions.description.clone(),
         };
         self.change(|looks| looks.iter().map(to_wire).collect())
     }
@@ -99,11 +102,14 @@ pub(super) fn start(record: &Arc<InferenceLogInner>, reports: &NodeReports, task
 }
 
 impl Monitored for Capture {
-    const SIGNALS: &'static [(Signal, Probe)] = &[(Signal::Drift, readings)];
+    const SIGNALS: &'static [(Signal, Probe)] = &[
+        (Signal::Drift, |cluster| readings(cluster, of_columns)),
+        (Signal::PredictionDrift, |cluster| readings(cluster, of_predictions)),
+    ];
 }
 
 /// Returns the drift of each model, from the reports of the nodes. It has no value if the drift is unknown.
-fn readings(cluster: &ClusterView<'_>) -> Vec<Reading> {
+fn readings(cluster: &ClusterView<'_>, read: fn(ObjectRef, &Drift) -> Option<Reading>) -> Vec<Reading> {
     let (state, reports) = (cluster.state, cluster.live_reports());
     let known: BTreeMap<u64, &Drift> =
         reports.flat_map(|report| &report.drifts).map(|drift| (drift.model_id, drift)).collect();
@@ -111,23 +117,35 @@ fn readings(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let reading = |model: &Model| {
         let about = ObjectRef::model(model.name.as_str());
         let is_incomplete = known.get(&model.id).is_some_and(|drift| drift.incomplete);
-        let Some(drift) = known.get(&model.id).filter(|drift| drift.rows > 0 && drift.columns > 0) else {
+        let Some(reading) = known.get(&model.id).and_then(|drift| read(about.clone(), drift)) else {
             let why = match logged.contains(model.name.as_str()) {
                 true => "too few predictions have been logged and compared so far",
                 false => "inference logging (`capture`) is off for this model",
             };
             return Reading { why: why.to_owned(), is_incomplete, ..Reading::amount(about, None) };
         };
-        let more = (drift.drifted as usize).saturating_sub(drift.named.len());
-        let why = match drift.named.join(", ") {
-            named if named.is_empty() => "no column has drifted".to_owned(),
-            named if more > 0 => format!("{named} and {more} more"),
-            named => named,
-        };
-        let value = Some(f64::from(drift.drifted) / f64::from(drift.columns));
-        Reading { requests: drift.rows, why, is_incomplete, ..Reading::amount(about, value) }
+        Reading { is_incomplete, ..reading }
     };
     cluster.models().map(reading).collect()
+}
+
+fn of_columns(about: ObjectRef, drift: &Drift) -> Option<Reading> {
+    if drift.rows == 0 || drift.columns == 0 {
+        return None;
+    }
+    let more = (drift.drifted as usize).saturating_sub(drift.named.len());
+    let why = match drift.named.join(", ") {
+        named if named.is_empty() => "no column has drifted".to_owned(),
+        named if more > 0 => format!("{named} and {more} more"),
+        named => named,
+    };
+    let value = Some(f64::from(drift.drifted) / f64::from(drift.columns));
+    Some(Reading { requests: drift.rows, why, ..Reading::amount(about, value) })
+}
+
+fn of_predictions(about: ObjectRef, drift: &Drift) -> Option<Reading> {
+    let why = Some(drift.prediction_description.clone()).filter(|why| !why.is_empty())?;
+    Some(Reading { requests: drift.prediction_rows, why, ..Reading::amount(about, drift.prediction_factor) })
 }
 
 /// Runs forever.
@@ -205,7 +223,7 @@ struct Watch {
 /// Returns the logged models that have an alert on drift or a reference, by their ids.
 fn watched(state: &State) -> BTreeMap<u64, Watch> {
     let conditions = all_of::<Alert>(state).filter_map(|alert| spec_of::<Alert>(alert)?.when.read().ok());
-    let conditions: Vec<_> = conditions.filter(|condition| condition.signal == Signal::Drift).collect();
+    let conditions: Vec<_> = conditions.filter(|condition| condition.signal.is_drift()).collect();
     let watch = |(model, _): (String, _)| {
         let id = state.models.get(&model)?.id;
         let has_alert = conditions.iter().any(|condition| condition.applies_to(&model));

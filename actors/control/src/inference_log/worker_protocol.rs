@@ -286,7 +286,7 @@ pub enum Baseline {
     Earlier(Duration),
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DriftResult {
     /// Number of rows from the last day; 0 if they are too few to compare.
@@ -295,9 +295,28 @@ pub struct DriftResult {
     pub columns: u32,
     /// Inputs and outputs whose distribution has changed, beyond chance.
     pub drifted: Vec<String>,
+    #[serde(default)]
+    pub predictions: PredictionDrift,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct PredictionDrift {
+    /// The factor by which a class's share or a mean score has changed beyond chance.
+    pub factor: Option<f64>,
+    /// Number of predictions from the last day.
+    pub rows: u64,
+    /// What has changed most, or why the factor is not known. It may quote a class.
+    pub description: String,
+}
+
+impl PredictionDrift {
+    pub fn unknown(description: String) -> Self {
+        Self { factor: None, rows: 0, description }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum LogWorkReply {
     /// The work is done.

@@ -38,6 +38,8 @@ pub enum Signal {
     Unrecorded,
     /// The share of a model's inputs and outputs that have drifted.
     Drift,
+    /// The factor by which the share of a predicted class, or a mean score, has changed beyond chance. 1 means no change.
+    PredictionDrift,
     /// The area under the ROC curve, on labeled predictions.
     Auc,
     /// The area under the precision-recall curve.
@@ -202,7 +204,7 @@ impl Per {
 
 impl Signal {
     /// All signals, in the order in which they are shown.
-    pub const ALL: [Self; 55] = [
+    pub const ALL: [Self; 56] = [
         Self::NodeDown,
         Self::DiskFree,
         Self::Memory,
@@ -213,6 +215,7 @@ impl Signal {
         Self::ClockSkew,
         Self::Unrecorded,
         Self::Drift,
+        Self::PredictionDrift,
         Self::Auc,
         Self::AveragePrecision,
         Self::Accuracy,
@@ -272,6 +275,7 @@ impl Signal {
             Self::ClockSkew => "clockSkew",
             Self::Unrecorded => "unrecorded",
             Self::Drift => "drift",
+            Self::PredictionDrift => "predictionDrift",
             Self::Auc => "auc",
             Self::AveragePrecision => "averagePrecision",
             Self::Accuracy => "accuracy",
@@ -345,7 +349,9 @@ impl Signal {
             Self::Auc | Self::Accuracy | Self::Precision | Self::Recall | Self::F1 => Unit::Number,
             Self::AveragePrecision | Self::LogLoss | Self::Brier | Self::Calibration => Unit::Number,
             Self::Mae | Self::Rmse | Self::Mape | Self::R2 | Self::Bias => Unit::Number,
-            Self::Ndcg | Self::Mrr | Self::HitRate | Self::CustomMetric => Unit::Number,
+            Self::Ndcg | Self::Mrr | Self::HitRate | Self::CustomMetric | Self::PredictionDrift => {
+                Unit::Number
+            }
             Self::LabelCoverage | Self::NonFiniteRatio => Unit::Ratio,
             Self::QualityFailing => Unit::Fact,
             Self::LookupFailing => Unit::Fact,
@@ -365,7 +371,7 @@ impl Signal {
     pub fn per(self) -> &'static [Per] {
         match self {
             Self::NodesWanted => &[Per::Cluster],
-            Self::Drift => &[Per::Model],
+            Self::Drift | Self::PredictionDrift => &[Per::Model],
             Self::QualityFailing => &[Per::Model],
             _ if self.is_of_labels() => &[Per::Segment, Per::Version],
             Self::VersionNotServed | Self::NonFiniteRatio => &[Per::Version],
@@ -396,6 +402,11 @@ impl Signal {
             Self::Unrecorded => machine.unrecorded.map(|count| count as f64),
             _ => None,
         }
+    }
+
+    /// Whether the signal comes from the drift checks on the inference log.
+    pub(crate) fn is_drift(self) -> bool {
+        matches!(self, Self::Drift | Self::PredictionDrift)
     }
 
     /// Whether the signal is the time left until something expires.

@@ -107,7 +107,7 @@ impl Reading {
                 format!("{name} is {}, of {} predictions{gap}{why}", unit.show(value), self.requests)
             }
             (_, Unit::Fact) => self.why.clone(),
-            (Some(value), unit) if signal == Signal::Drift => {
+            (Some(value), unit) if signal.is_drift() => {
                 format!("{name} is {}, of {} rows{gap}: {}", unit.show(value), self.requests, self.why)
             }
             (Some(value), unit) if signal.is_of_labels() => {

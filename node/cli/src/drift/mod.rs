@@ -238,7 +238,7 @@ async fn with_earlier_period(
         SqlPeriod::before(until_us, against, args.last),
         SqlPeriod::before(until_us, args.last, Duration::ZERO),
     );
-    let found =
+    let mut found =
         Box::pin(logged.against_period(&before, &now, &parts, &args.declared())).await?.into_response();
     if let Some(unknown) =
         ignored.iter().find(|name| !found.left_out.keys().any(|column| names_column(name, column)))
@@ -248,5 +248,6 @@ async fn with_earlier_period(
             args.model
         )));
     }
+    found.notes.extend(logged.note_on_predictions(args.last, end).await);
     Ok(found)
 }

@@ -1,0 +1,166 @@
+//! Compares the predictions of one day with those of earlier days, by the shares of classes or by a mean score.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::time::Duration;
+
+use starling_control::inference_log::drift_reference::split_element;
+use starling_control::inference_log::names;
+use starling_control::inference_log::worker_protocol::PredictionDrift;
+use starling_engine::score::{is_label, score_rank};
+use starling_rows::RowsError;
+use starling_rows::features::{self, FeatureSet};
+use starling_statistics::drift::ColumnValues;
+use starling_statistics::drift::predictions::{BASELINES, Change, Sums, change_of_classes, change_of_mean};
+use tempfile::NamedTempFile;
+
+use super::{LoggedRows, ROWS_MIN, SqlPeriod, path_of, quoted};
+use crate::ScoringError;
+
+const DAY: Duration = Duration::from_hours(24);
+const CLASSES_MAX: usize = 100;
+const CLASS_CHARACTERS_MAX: usize = 64;
+/// These rows show which outputs there are, and of which kind.
+const PROBED_ROWS: usize = 200;
+
+impl<Query, Error> LoggedRows<'_, Query>
+where
+    Query: AsyncFn(String) -> Result<NamedTempFile, Error>,
+    Error: From<ScoringError> + From<RowsError> + Display,
+{
+    /// A note on prediction drift, for a report on one day.
+    pub async fn note_on_predictions(&self, last: Duration, end_us: i64) -> Option<String> {
+        if last != DAY {
+            return None;
+        }
+        match Box::pin(self.prediction_drift(end_us)).await {
+            Ok(found) => Some(format!("predictionDrift is {:.2}: {}", found.factor?, found.description)),
+            Err(error) => Some(format!("predictionDrift is not known: {error}")),
+        }
+    }
+
+    /// For the 24 hours before `end_us`.
+    pub async fn prediction_drift(&self, end_us: i64) -> Result<PredictionDrift, Error> {
+        let ages = Vec::from_iter([0].into_iter().chain(BASELINES.concat()));
+        let reach = DAY * (1 + ages.iter().copied().max().unwrap_or_default());
+        let table = self.rows_of(&SqlPeriod::before(Some(end_us), reach, Duration::ZERO), &[]).await?.sql;
+        let is_today = SqlPeriod::before(Some(end_us), DAY, Duration::ZERO).start;
+        let [all, today] =
+            self.numbers(["count(*)", &format!("count(*) FILTER (WHERE {is_today})")], &table).await?;
+        if today.min(all - today) < ROWS_MIN as f64 {
+            return Ok(too_few_rows());
+        }
+        let probe =
+            (self.query)(format!("SELECT outputs.* FROM {table} AND {is_today} LIMIT {PROBED_ROWS}")).await?;
+        let order =
+            Vec::from_iter(features::columns(path_of(&probe)).await?.into_iter().map(|(name, _)| name));
+        let mut outputs = features::read_current(&[path_of(&probe)], |_| None).await?;
+        let redacted = names::matching(&self.outputs.redacted, order.iter().map(String::as_str));
+        outputs
+            .by_name
+            .retain(|name, output| output.values.count() > 0 && !redacted.contains(split_element(name).0));
+
+        let age = format!("({end_us} - 1 - CAST(time AS BIGINT)) / {}", DAY.as_micros());
+        let listed = Vec::from_iter(ages.iter().map(u32::to_string)).join(", ");
+        let values = |value: String| {
+            format!(
+                "(SELECT \"(age)\" AS age, {value} AS x FROM (SELECT {age} AS \"(age)\", outputs.* FROM {table})) WHERE age IN ({listed}) AND x IS NOT NULL"
+            )
+        };
+        for name in class_outputs(&order, &outputs) {
+            let table = values(quoted(name));
+            let limit = ages.len() * CLASSES_MAX + 1;
+            let sql = format!("SELECT age, x, count(*) AS n FROM {table} GROUP BY age, x LIMIT {limit}");
+            if let Some(found) = of_classes(&self.text_rows(sql).await?) {
+                return Ok(found);
+            }
+        }
+        let Some((name, element)) = score_output(&order, &outputs) else { return Ok(no_output()) };
+        let table = values(format!("CAST({}{element} AS DOUBLE)", quoted(name)));
+        let sql = format!(
+            "SELECT age, count(*) AS n, sum(x) AS total, sum(x * x) AS squares, min(x) AS lowest FROM {table} AND abs(x) < 1e150 GROUP BY age"
+        );
+        Ok(of_score(&format!("{name}{element}"), &self.text_rows(sql).await?))
+    }
+}
+
+/// The outputs that may have a class, the most likely first.
+fn class_outputs<'a>(order: &'a [String], outputs: &FeatureSet) -> Vec<&'a String> {
+    let has_classes = |name: &&String| {
+        outputs.by_name.get(*name).is_some_and(|output| match &output.values {
+            ColumnValues::Numbers(numbers) => numbers.iter().all(|number| number.fract() == 0.0),
+            ColumnValues::Categories(words) => words.len() <= CLASSES_MAX,
+        })
+    };
+    let mut names = Vec::from_iter(order.iter().filter(has_classes));
+    names.sort_by_key(|name| !is_label(name));
+    names
+}
+
+/// An output with a single number, or the second of two. Returns its name and the index in SQL.
+fn score_output<'a>(order: &'a [String], outputs: &FeatureSet) -> Option<(&'a String, &'static str)> {
+    let has = |name: &str, element: &str| {
+        outputs
+            .by_name
+            .get(&format!("{name}{element}"))
+            .is_some_and(|output| matches!(output.values, ColumnValues::Numbers(_)))
+    };
+    let scores = order.iter().filter(|name| !is_label(name) && !has(name, "[3]"));
+    let scores = scores
+        .filter_map(|name| Some((name, ["", "[2]", "[1]"].into_iter().find(|element| has(name, element))?)));
+    scores.min_by_key(|(name, element)| score_rank(name, *element == "[2]"))
+}
+
+/// Each row has an age, a class and a count. `None` if there are too many classes.
+fn of_classes(rows: &[Vec<String>]) -> Option<PredictionDrift> {
+    let mut days = BTreeMap::<u32, BTreeMap<String, f64>>::new();
+    for row in rows {
+        let [age, class, count] = &row[..] else { return None };
+        days.entry(age.parse().ok()?).or_default().insert(class.clone(), count.parse().ok()?);
+    }
+    if days.values().flat_map(BTreeMap::keys).collect::<BTreeSet<_>>().len() > CLASSES_MAX {
+        return None;
+    }
+    Some(change_of_classes(&days).map_or_else(too_few_rows, |(class, change)| {
+        let class: String =
+            class.chars().filter(|character| !character.is_control()).take(CLASS_CHARACTERS_MAX).collect();
+        let [now, before] = [change.current, change.baseline].map(|sums| 100.0 * sums.mean());
+        known(change, format!("class {class}: {now:.2}% of predictions, and {before:.2}% before"))
+    }))
+}
+
+/// Each row has an age, a count, a sum, a sum of squares and a minimum.
+fn of_score(name: &str, rows: &[Vec<String>]) -> PredictionDrift {
+    let mut days = BTreeMap::new();
+    for row in rows {
+        let numbers = Vec::from_iter(row.iter().filter_map(|text| text.parse::<f64>().ok()));
+        match numbers[..] {
+            [age, rows, sum, squares, lowest] if lowest >= 0.0 => {
+                days.insert(age as u32, Sums { rows, sum, squares })
+            }
+            _ => return no_output(),
+        };
+    }
+    change_of_mean(&days).map_or_else(too_few_rows, |change| {
+        known(
+            change,
+            format!("mean of {name}: {:.4}, and {:.4} before", change.current.mean(), change.baseline.mean()),
+        )
+    })
+}
+
+fn known(change: Change, description: String) -> PredictionDrift {
+    PredictionDrift { factor: Some(change.factor), rows: change.current.rows as u64, description }
+}
+
+fn too_few_rows() -> PredictionDrift {
+    PredictionDrift::unknown(format!(
+        "the last 24 hours and a day of the baseline each need {ROWS_MIN} logged predictions"
+    ))
+}
+
+fn no_output() -> PredictionDrift {
+    PredictionDrift::unknown(format!(
+        "no logged output has up to {CLASSES_MAX} classes, or a score that is never negative"
+    ))
+}
