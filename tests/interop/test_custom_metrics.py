@@ -8,6 +8,7 @@ import unittest
 from pathlib import Path
 
 import duckdb
+import looks
 import numpy as np
 import onnx.parser
 import pandas as pd
@@ -166,7 +167,15 @@ class Reports(Case):
         lines = csv.DictReader(node.run("quality", "fraud", "-o", "csv").splitlines())
         (line,) = (line for line in lines if (line["scope"], line["metric"]) == ("version", "cost"))
         self.assertAlmostEqual(float(line["value"]), in_duckdb(COST, self.rows))
-        eventually("the page lists it", lambda: b"metric=moneyCaught" in node.ask("GET", "/ui/models/fraud/quality")[2])
+
+    def test_the_web_ui_shows_the_costliest_segment_first(self):
+        declare("fraud", self.rows, FRAUD_METRICS, segments=["country"])
+        costs = {country: in_duckdb(COST, rows) for country, rows in self.rows.groupby("country")}
+        page = self.enterContext(looks.chromium()).new_page()
+        page.goto(f"http://{node.rest}/ui/models/fraud/quality?metric=cost")
+        worst = page.locator("section", has_text="Worst segments").locator("tbody tr").first.inner_text()
+        self.assertIn(f"country = {max(costs, key=costs.get)}", worst)
+        self.assertIn(f"{max(costs.values()):.4g}", worst)
 
     def test_named_classes_a_threshold_and_the_missing_label(self):
         rows = self.rows.assign(truth=np.where(self.rows["truth"].fillna(0) == 1, "fraud", "legit"))
