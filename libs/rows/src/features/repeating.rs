@@ -50,17 +50,16 @@ pub async fn repeating(path: String, request: &str) -> Result<BTreeSet<String>, 
     Ok(features.into_iter().filter(|(_, values)| repeats(values, &requests)).map(|(name, _)| name).collect())
 }
 
+/// Requests of one row do not count, or a rare value in one of them would make a nearly constant feature repeat.
 fn repeats(values: &[(usize, u64)], requests: &BTreeMap<usize, u64>) -> bool {
-    let mut pairs = 0;
-    let mut varies = false;
+    let mut shared = Vec::new();
     for ((row, value), (next_row, next)) in values.iter().zip(values.iter().skip(1)) {
-        if requests.get(row) != requests.get(next_row) {
-            varies |= value != next;
-        } else if value == next {
-            pairs += 1;
-        } else {
-            return false;
+        if requests.get(row) == requests.get(next_row) {
+            if value != next {
+                return false;
+            }
+            shared.push(*value);
         }
     }
-    varies && pairs >= PAIRS_MIN
+    shared.len() >= PAIRS_MIN && shared.iter().any(|value| *value != shared[0])
 }
