@@ -16,8 +16,8 @@ use datafusion::functions::expr_fn::coalesce;
 use datafusion::logical_expr::expr_rewriter::NamePreserver;
 use datafusion::logical_expr::utils::merge_schema;
 use datafusion::logical_expr::{
-    ColumnarValue, Expr, ExprSchemable, LogicalPlan, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature,
-    Volatility, lit,
+    ColumnarValue, Expr, ExprSchemable, ExpressionPlacement, LogicalPlan, ScalarFunctionArgs, ScalarUDF,
+    ScalarUDFImpl, Signature, Volatility, lit,
 };
 use datafusion::prelude::DataFrame;
 
@@ -139,6 +139,14 @@ impl ScalarUDFImpl for NanAsNull {
 
     fn return_type(&self, arguments: &[DataType]) -> Result<DataType> {
         Ok(nan_as_null(&new_empty_array(&arguments[0]))?.data_type().clone())
+    }
+
+    /// Moves to the scan together with its field. DataFusion cannot plan a join on a function of a field that has moved alone.
+    fn placement(&self, arguments: &[ExpressionPlacement]) -> ExpressionPlacement {
+        match arguments {
+            [ExpressionPlacement::MoveTowardsLeafNodes] => ExpressionPlacement::MoveTowardsLeafNodes,
+            _ => ExpressionPlacement::KeepInPlace,
+        }
     }
 
     fn invoke_with_args(&self, arguments: ScalarFunctionArgs) -> Result<ColumnarValue> {
