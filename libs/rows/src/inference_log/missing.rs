@@ -50,7 +50,10 @@ pub(super) fn rewrite_query(plan: LogicalPlan, keeps_nan: bool) -> Result<Logica
             Ok(rewrite(expr, &schema, &scope)?.update_data(|expr| name.restore(expr)))
         };
         plan.map_expressions(|expr| {
-            if matches!(expr, Expr::GroupingSet(_)) {
+            // The arguments of `grouping` must equal the grouped expressions, with their aliases.
+            let is_grouping =
+                matches!(&expr, Expr::AggregateFunction(call) if call.func.name() == "grouping");
+            if is_grouping || matches!(expr, Expr::GroupingSet(_)) {
                 expr.map_children(with_same_name)
             } else {
                 with_same_name(expr)
