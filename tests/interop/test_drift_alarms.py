@@ -57,8 +57,8 @@ def drift(model, *flags):
     return json.loads(node.run("drift", model, *flags, "-o", "json"))
 
 
-def verdicts(report):
-    return {column["column"]: column["drifted"] for column in report["columns"] + report.get("other_columns", [])}
+def verdicts(report, key="drifted"):
+    return {column["column"]: column[key] for column in report["columns"] + report.get("other_columns", [])}
 
 
 def left_out(report):
@@ -113,13 +113,13 @@ def visits(seed, users=100, length=lambda budget: 30):
 
 class RepeatedInputs(unittest.TestCase):
     def check(self, model, column, as_request=lambda rows: rows, **lists):
-        """Two unchanged periods do not drift, and one with doubled budgets does."""
+        """Two unchanged periods raise no alarm, and one with doubled budgets does."""
         drift(model, "--reference", table(pd.concat(visits(0, 1000, **lists))))
         for seed, factor in [(1, 1), (2, 1), (3, 2)]:
             period = from_now()
             for rows in visits(seed, **lists):
                 send(model, as_request(rows.assign(budget=rows.budget * factor)))
-            found = verdicts(drift(model, *period))
+            found = verdicts(drift(model, *period), "alarming")
             self.assertEqual([found[column], any(found.values())], [factor == 2] * 2, found)
 
     def test_a_user_counts_once(self):
