@@ -112,7 +112,7 @@ class MissingNumbers(unittest.TestCase):
             ("b", "SELECT count(*) FROM {t} WHERE nanvl({b}, -1) = -1"),
             ("a", "SELECT count(*) FROM (SELECT inputs.* FROM {t}) WHERE isnan(a)"),
             ("m1", "SELECT count(*) FROM (SELECT inputs.* FROM {t}) WHERE isnan(m[1])"),
-            ("k", "SELECT count(*) FROM (SELECT {k} AS x FROM {t}) WHERE nanvl(x, -1) = -1"),
+            ("k", "SELECT count(*) FROM (SELECT {k} AS error FROM {t}) WHERE nanvl(error, -1) = -1"),
             ("m1", "SELECT count(*) FROM (SELECT unnest(inputs.m[1:1]) AS x FROM {t}) WHERE isnan(x)"),
         ]:
             with self.subTest(sql):

@@ -28,7 +28,7 @@ enum Scope {
     Condition,
     /// The filters of a query whose columns keep their NaN.
     Filters,
-    /// A whole query, with the names of its tables' own columns.
+    /// A whole query, with the names of its tables' own float columns.
     Query(HashSet<String>),
 }
 
@@ -67,7 +67,9 @@ fn stored_columns(plan: &LogicalPlan) -> Result<HashSet<String>> {
     let mut names = HashSet::new();
     plan.apply_with_subqueries(|plan| {
         if let LogicalPlan::TableScan(scan) = plan {
-            names.extend(scan.source.schema().fields().iter().map(|field| field.name().clone()));
+            let schema = scan.source.schema();
+            let floats = schema.fields().iter().filter(|field| has_floats(field.data_type()));
+            names.extend(floats.map(|field| field.name().clone()));
         }
         Ok(TreeNodeRecursion::Continue)
     })?;
@@ -83,7 +85,7 @@ fn rewrite(expr: Expr, schema: &DFSchema, scope: &Scope) -> Result<Transformed<E
                 // A subquery has already made its NaN into NULL.
                 let is_from_subquery = !tested.transformed
                     && is_float(&tested.data)
-                    && matches!(scope, Scope::Query(stored) if tested.data.column_refs().iter().any(|column| !stored.contains(&column.name)));
+                    && matches!(scope, Scope::Query(stored) if tested.data.column_refs().iter().any(|column| !stored.contains(&column.name) && is_float(&Expr::Column((*column).clone()))));
                 call.args[0] = if is_from_subquery { coalesce(vec![tested.data, lit(f32::NAN)]) } else { tested.data };
                 return Ok(Transformed::yes(expr));
             }
