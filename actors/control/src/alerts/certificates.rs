@@ -46,6 +46,6 @@ mod tests {
         let left = certificates_left(&cluster.state, reports.iter());
         assert_eq!(left.iter().map(|reading| reading.value).collect::<Vec<_>>(), [Some(-90_000.0), None]);
         let failing = failing_certificates(reports.iter());
-        assert_eq!(failing, [Reading::fact(ObjectRef::Node(ids[0]), "it expired".to_owned())]);
+        assert_eq!(failing, [Reading::fact(ObjectRef::Node(NodeId::new(ids[0])), "it expired".to_owned())]);
     }
 }

@@ -329,7 +329,7 @@ mod tests {
             differences: differences.into(),
             ..PairedComparison::default()
         };
-        let metrics = comparison(&compared, Alpha::FIVE_PERCENT).metrics;
+        let metrics = comparison(&QualityReport::default(), &compared, Alpha::FIVE_PERCENT).metrics;
         assert_eq!(Vec::from_iter(metrics.iter().map(|metric| metric.better.as_str())), ["v3", "", "v2", ""]);
     }
 }

@@ -51,6 +51,8 @@ fn settings(metric: Metric) -> (&'static [Model], f64) {
         Ndcg | Mrr | HitRate => (&[Model::Ranker], 0.08),
         // No gate takes these.
         Calibration | Bias | Coverage => (&[], 0.0),
+        // It needs a formula, and has its own simulation.
+        Custom(_) => (&[], 0.0),
     }
 }
 

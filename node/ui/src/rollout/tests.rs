@@ -104,7 +104,8 @@ fn a_canary_that_waits_for_a_person_shows_its_stages_evidence_and_history() {
         verdict: RolloutVerdict::Pass.into(),
     };
     let points = vec![point("12:30", 0.004, 0.0, 0.5), point("12:50", 0.0025, 0.002, 0.003)];
-    let series = GateSeries { gate: Some(gate), version: "v9".into(), points, ..GateSeries::default() };
+    let series =
+        GateSeries { gate: Some(gate.clone()), version: "v9".into(), points, ..GateSeries::default() };
     let report = RolloutGateReport {
         gate: Some(gate),
         version: "v9".into(),

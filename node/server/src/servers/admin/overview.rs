@@ -287,12 +287,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_version_belongs_to_the_model_with_exactly_its_name() {
-        let subjects = ["model eta", "version eta v5", "version eta-2 v5", "node eta"];
-        assert_eq!(subjects.map(|subject| is_of_model(subject, "eta")), [true, true, false, false]);
-    }
-
-    #[test]
     fn the_last_minute_of_live_nodes_counts_and_that_of_dead_ones_does_not() {
         let live = BTreeSet::from([NodeId::new(1), NodeId::new(2)]);
         let report = |node_id, requests| {

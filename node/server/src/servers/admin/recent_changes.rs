@@ -132,8 +132,8 @@ mod tests {
 
     #[test]
     fn a_version_changes_with_its_model_and_what_is_held_is_no_cause() {
-        assert_eq!(thing("version", "eta v5"), "model/eta");
-        assert_eq!(thing("node", "1003"), "node/1003");
+        assert_eq!(thing(&ObjectRef::version("eta", "v5")), "model/eta");
+        assert_eq!(thing(&ObjectRef::Node(starling_domain::NodeId::new(1003))), "node/1003");
         let name = || "eta-v5".parse().unwrap();
         let held = RolloutEvent::RolloutHeld { name: name(), why: String::new(), evidence: Vec::new() };
         assert!(!is_change(&Event::Rollout(held)));
