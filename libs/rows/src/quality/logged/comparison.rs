@@ -10,7 +10,7 @@ use starling_statistics::quality::{
 };
 
 use super::codes::{Codes, NONE};
-use super::custom::{Cell, CustomMetrics};
+use super::custom::{Cell, CustomMetrics, CustomTerms};
 use super::join::{JoinedRows, LabelledRow, LogPosition, prediction_ids};
 use super::keys::FastMap;
 use super::labels::LabelIndex;
@@ -290,10 +290,11 @@ fn measure(
         });
         (samples, Units::of(cases.iter().map(|case| case.row.unit)))
     };
-    let compare = |samples: &[LabelledSample; 2], cases: &[Case], units: &Units| {
-        let terms = samples
-            .each_ref()
-            .map(|sample| custom.evaluate(sample, cells, &cases.iter().map(|case| case.row.index)));
+    let compare = |samples: &[LabelledSample; 2], cases: &[Case], units: &Units, failed: &[bool]| {
+        let evaluate = |sample: &LabelledSample| {
+            custom.evaluate(sample, cells, &cases.iter().map(|case| case.row.index))
+        };
+        let terms = CustomTerms::of_pair(samples, failed, evaluate);
         let [baseline, candidate] = [0, 1].map(|side| {
             let mut metrics = samples[side].compared_metrics(units);
             metrics.extend(terms[side].measure(&(0..cases.len()), &samples[side], units));
@@ -316,7 +317,7 @@ fn measure(
         let ([baseline, candidate], units) = samples_of(&cases);
         comparison.events = baseline.events(&units);
         let candidate = candidate.with_worst(&failed, &baseline);
-        let [baseline, candidate, differences] = compare(&[baseline, candidate], &cases, &units);
+        let [baseline, candidate, differences] = compare(&[baseline, candidate], &cases, &units, &failed);
         comparison.with_failures = Some(MetricsWithFailures { baseline, candidate, differences });
         let not_finite = cases.iter().filter(|case| !is_scored(case, 1) && !case.is_refused).count();
         add_unusable(report, &sides[1].version, not_finite);
@@ -338,7 +339,7 @@ fn measure(
     comparison.events = comparison.events.or_else(|| samples[0].events(&units));
     comparison.measured_rows = cases.len() as u64;
     [comparison.baseline.metrics, comparison.candidate.metrics, comparison.differences] =
-        compare(&samples, &cases, &units);
+        compare(&samples, &cases, &units, &[]);
     comparison.lost_classes = samples[1].lost_classes(&samples[0], &units);
     let (lost, candidate) = (&comparison.lost_classes.names, &comparison.candidate.version);
     report.notes.extend((!lost.is_empty()).then(|| {

@@ -9,7 +9,8 @@ use datafusion::arrow::array::{Array, ArrayRef, AsArray};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Float64Type};
 use starling_statistics::quality::{
-    ClassSample, CustomMetric, LabelledSample, Metric, MetricValues, RatioSample, RatioTerm, Units,
+    ClassSample, CustomMetric, LabelledSample, Metric, MetricValues, NumberSample, RatioSample, RatioTerm,
+    Units,
 };
 
 pub(super) use self::expression::Cell;
@@ -157,6 +158,46 @@ fn terms_of<'a>(
 }
 
 impl CustomTerms {
+    /// Evaluates a baseline, and a candidate that has the worst prediction in its `failed` rows. A formula may reward that
+    /// prediction, so these rows count no better than the baseline's, or than the same error in the other direction.
+    pub(super) fn of_pair(
+        samples: &[LabelledSample; 2],
+        failed: &[bool],
+        evaluate: impl Fn(&LabelledSample) -> Self,
+    ) -> [Self; 2] {
+        let baseline = evaluate(&samples[0]);
+        let mut candidate = evaluate(&samples[1]);
+        if failed.contains(&true) {
+            if let LabelledSample::Numbers(NumberSample { labels, predictions }) = &samples[1] {
+                let predictions = labels
+                    .iter()
+                    .zip(predictions)
+                    .map(|(label, prediction)| 2.0 * label - prediction)
+                    .collect();
+                let mirrored = LabelledSample::Numbers(NumberSample { labels: labels.clone(), predictions });
+                candidate.take_worse(&evaluate(&mirrored), failed);
+            }
+            candidate.take_worse(&baseline, failed);
+        }
+        [baseline, candidate]
+    }
+
+    fn take_worse(&mut self, other: &Self, failed: &[bool]) {
+        for ((metric, own), other) in self.0.iter_mut().zip(other.0.values()) {
+            let (Metric::Custom(metric), Ok(own), Ok(other)) = (metric, own, other) else { continue };
+            let ratio = own.iter().filter_map(|term| term.numerator).sum::<f64>()
+                / own.iter().map(|term| term.denominator).sum::<f64>();
+            let sign = if metric.is_better_if_larger { 1.0 } else { -1.0 };
+            let merit =
+                |term: &RatioTerm| sign * (term.numerator.unwrap_or_default() - ratio * term.denominator);
+            for ((own, other), has_failed) in own.iter_mut().zip(other).zip(failed) {
+                if *has_failed && merit(other) < merit(own) {
+                    *own = *other;
+                }
+            }
+        }
+    }
+
     /// Measures the rows with these indexes, of which `sample` has the labels.
     pub(super) fn measure(
         &self,
@@ -208,6 +249,32 @@ impl FieldValues {
             Some(number) if number.is_nan() => Cell::Null,
             Some(number) => Cell::Number(number),
             None => Cell::Text(values.as_string::<i32>().value(row).into()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_row_has_the_highest_cost_whichever_direction_the_formula_punishes() {
+        let sample = |predictions: [f64; 2]| {
+            LabelledSample::Numbers(NumberSample { labels: vec![10.0; 2], predictions: predictions.to_vec() })
+        };
+        let failed = [true, false];
+        let baseline = sample([9.0, 14.0]);
+        let samples = [baseline.clone(), sample([0.0, 10.0]).with_worst(&failed, &baseline)];
+        let cost =
+            Metric::Custom(CustomMetric { index: 0, is_better_if_larger: false, reads_prediction: true });
+        for sql in ["avg(greatest(label - prediction, 0))", "avg(greatest(prediction - label, 0))"] {
+            let formulas = BTreeMap::from([(cost, Ok((Formula::parse(sql).unwrap(), 0)))]);
+            let metrics = CustomMetrics { formulas, names: BTreeMap::new(), fields: Vec::new() };
+            let [_, candidate] =
+                CustomTerms::of_pair(&samples, &failed, |sample| metrics.evaluate(sample, &[], &(0..2)));
+            let costs =
+                Vec::from_iter(candidate.0[&cost].as_ref().unwrap().iter().map(|term| term.numerator));
+            assert_eq!(costs, [Some(4.0), Some(0.0)], "{sql}");
         }
     }
 }
