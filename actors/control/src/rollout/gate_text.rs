@@ -291,8 +291,8 @@ mod tests {
                 "p99 latency: v2 is 7% lower than v1 (at least -20%; limit 20%; 207 requests): passed",
                 "p99 latency: v2 is the same as v1 was earlier (at most 10%; limit 20%; 207 requests): passed",
                 "agreement: v2 agrees with v1 on 91% (85% to 95%; minimum 98%; 207 requests): failed",
-                "reward: v2 is 4% worse than v1 (-6% to -2%; limit -1%; 207 rewards): failed",
-                "reward: v2 is 0.04 worse than v1 (-0.06 to -0.02; limit -0.01; 207 rewards): failed",
+                "reward: v2 is 4% worse than v1 (difference -6% to -2%; limit -1%; 207 rewards): failed",
+                "reward: v2 is 0.04 worse than v1 (difference -0.06 to -0.02; limit -0.01; 207 rewards): failed",
             ]
         );
     }

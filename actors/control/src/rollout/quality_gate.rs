@@ -328,7 +328,7 @@ mod tests {
     #[test]
     fn few_users_and_unusable_labels_are_obstacles_and_a_constant_answer_fails() {
         let of = |metric: GateMetric, rows, change: fn(&mut ComparisonCounts)| {
-            let mut response = compared(metric.name(), 0.5, rows, rows);
+            let mut response = compared(metric.name(), 0.1, rows, rows);
             let comparison = response.comparison.as_mut().unwrap();
             comparison.unusable_reason = "set `missing: 0`".to_owned();
             change(comparison.counts.as_mut().unwrap());
