@@ -15,6 +15,7 @@ pub mod inference_log;
 pub mod jobs;
 pub mod lookups;
 pub mod manifest;
+pub mod metric_names;
 pub mod notifier;
 pub mod pass_through;
 pub mod peer_health;

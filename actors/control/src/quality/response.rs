@@ -9,8 +9,8 @@ use starling_proto::admin::{
 };
 use starling_statistics::Alpha;
 use starling_statistics::quality::{
-    ConfusionMatrix, CustomMetric, Group, Measured, Metric, MetricValues, PairedComparison, Period,
-    QualityReport, UnusableCause,
+    ConfusionMatrix, Group, Measured, Metric, MetricValues, PairedComparison, Period, QualityReport,
+    UnusableCause,
 };
 
 /// Stands for the value of a segment in rows that have none.
@@ -85,23 +85,6 @@ pub fn from_report(
         uneven_coverage: report.is_coverage_uneven,
         recent: recent.collect(),
     }
-}
-
-/// The built-in metrics, and the custom ones of this response, each with its name.
-pub fn named_metrics(response: &QualityResponse) -> impl Iterator<Item = (&str, Metric)> {
-    let custom = response.custom_metrics.iter().zip(0..=u8::MAX).map(|(custom, index)| {
-        let metric = CustomMetric {
-            index,
-            is_better_if_larger: custom.higher_is_better,
-            reads_prediction: custom.reads_prediction,
-        };
-        (custom.name.as_str(), Metric::Custom(metric))
-    });
-    Metric::ALL.into_iter().map(|metric| (metric.name(), metric)).chain(custom)
-}
-
-pub fn find_metric(response: &QualityResponse, name: &str) -> Option<Metric> {
-    named_metrics(response).find(|(known, _)| *known == name).map(|(_, metric)| metric)
 }
 
 /// Says what became of the labels, such as `1200 read, 1200 matched, …`. `number` formats a count.

@@ -13,7 +13,7 @@ use starling_statistics::{Interval, UNITS_MIN};
 
 use super::gates::{bar_of, gates_of, micro, number};
 use crate::contacts::message::shortened;
-use crate::quality::response::find_metric;
+use crate::metric_names::find_metric;
 
 const OBSTACLE_CHARACTERS_MAX: usize = 300;
 

@@ -8,8 +8,9 @@ use clap::Args;
 use indicatif::HumanCount;
 use starling_api::client::connection::admin;
 use starling_control::duration;
+use starling_control::metric_names::{find_metric, named_metrics};
 use starling_control::periods::Every;
-use starling_control::quality::response::{find_metric, label_account, named_metrics};
+use starling_control::quality::response::label_account;
 use starling_control::signals::{Signal, decimals};
 use starling_proto::admin::{
     QualityComparison, QualityDifference, QualityGroup, QualityMetric, QualityRequest, QualityResponse,

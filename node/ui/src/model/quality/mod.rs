@@ -13,9 +13,10 @@ use axum::extract::Path;
 use http::HeaderMap;
 use jiff::Timestamp;
 use maud::{Markup, html};
+use starling_control::metric_names::named_metrics;
 use starling_control::periods::{Every, Period};
 use starling_control::quality::Quality;
-use starling_control::quality::response::{label_account, named_metrics};
+use starling_control::quality::response::label_account;
 use starling_control::resources::Kind;
 use starling_proto::admin::{
     GetResourceRequest, Model, QualityGroup, QualityMetric, QualityRequest, QualityResponse,

@@ -1,7 +1,7 @@
 //! Lists the segments that have got worse, and then those that are worst compared with all rows of their version.
 
 use maud::{Markup, html};
-use starling_control::quality::response::find_metric;
+use starling_control::metric_names::find_metric;
 use starling_proto::admin::{QualityGroup, QualityResponse};
 use starling_statistics::quality::{Ideal, Metric};
 
