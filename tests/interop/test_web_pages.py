@@ -75,7 +75,7 @@ class WebPages(unittest.TestCase):
     def test_try_it_has_a_plausible_row_or_says_that_it_has_none(self):
         page = self.visit(f"http://{node.rest}/ui/models/forest")
         for name, column in ROWS.items():
-            self.assertTrue(column.min() < float(page.get_by_label(f"{name} number").input_value()) < column.max())
+            self.assertTrue(column.min() < float(page.get_by_label(f"{name} (number)").input_value()) < column.max())
         self.assertEqual(page.get_by_text("placeholders").count(), 0)
 
         with mock.patch("sklearn.base.__version__", "1.5.2"):

@@ -249,7 +249,9 @@ mod tests {
         let other = ModelPatterns::of(vec!["eta".to_owned()]);
         for kind in starling_control::catalog::KINDS {
             let spec = match kind.name {
-                "Alert" => r#"{"when": {"signal": "errorRatio", "only": "fraud", "above": "1%"}}"#,
+                "Alert" => {
+                    r#"{"when": {"signal": "errorRatio", "only": "fraud", "above": "1%", "over": "5m"}}"#
+                }
                 "Silence" => r#"{"alert": "errors", "only": "model fraud", "until": "2030-01-01T00:00:00Z"}"#,
                 "Job" => r#"{"model": "fraud", "from": "/rows/", "to": "/scores/"}"#,
                 "Remote" => r#"{"model": "fraud", "url": "http://fraud.test/", "format": "row"}"#,
