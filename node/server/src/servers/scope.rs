@@ -249,9 +249,7 @@ mod tests {
         let other = ModelPatterns::of(vec!["eta".to_owned()]);
         for kind in starling_control::catalog::KINDS {
             let spec = match kind.name {
-                "Alert" => {
-                    r#"{"when": {"signal": "errorRatio", "only": "fraud", "above": "1%", "over": "5m"}}"#
-                }
+                "Alert" => r#"{"when": {"signal": "errorRatio", "only": "fraud", "above": "1%"}}"#,
                 "Silence" => r#"{"alert": "errors", "only": "model fraud", "until": "2030-01-01T00:00:00Z"}"#,
                 "Job" => r#"{"model": "fraud", "from": "/rows/", "to": "/scores/"}"#,
                 "Remote" => r#"{"model": "fraud", "url": "http://fraud.test/", "format": "row"}"#,
@@ -262,7 +260,10 @@ mod tests {
                 _ => "{}",
             };
             let key = ResourceKey { kind: kind.key().unwrap(), name: "fraud".parse().unwrap() };
-            let document = format!(r#"{{"spec": {spec}}}"#);
+            let document = format!(
+                r#"{{"apiVersion": "starling/v1", "kind": "{}", "metadata": {{"name": "fraud"}}, "spec": {spec}}}"#,
+                kind.name
+            );
             let sees = |models| {
                 Scope { state: &state, models }.of_document(&key, Some(&document)).access >= Access::Document
             };
