@@ -85,7 +85,9 @@ class Inputs(python_wrappers.WrapperTest):
     def test_a_column_that_no_trial_explains_stays_required_and_is_named(self):
         said = self.pushed("unclear", encoded(own_estimators.is_in_zone_77777).fit(ROWS, MINUTES), ROWS.head())
         self.assertEqual(self.node.post("/v1/models/unclear:predict", {"km": 1})[0], 400)
-        self.assertRegex(said, "warning: unclear v1: neither the file nor trial predictions show .* takes 'zone' as")
+        self.assertRegex(
+            said, "warning: unclear v1: (.*; )?neither the file nor trial predictions show .* takes 'zone' as"
+        )
 
     def test_a_match_by_position_is_printed_and_one_against_the_names_is_refused(self):
         booster = lightgbm.LGBMRegressor(n_estimators=2, n_jobs=1, verbose=-1).fit(NUMBERS, MINUTES)

@@ -110,11 +110,9 @@ def advise(runs: Any, kind: str) -> None:
     except OutOfTime:
         return
     if not reason:
-        versions.warn(
-            "Its code can be compiled, which is usually several times faster; push it with `--engine native`."
-        )
+        versions.warn("its code can be compiled, which is usually several times faster; push it with `--engine native`")
     elif own_code.is_met or kind == "code":
-        versions.warn(f"`--engine native` would not compile its code, because {reason}.")
+        versions.warn(f"`--engine native` would not compile its code, because {reason}")
 
 
 def has_predictor() -> bool:
