@@ -3,16 +3,14 @@
 use std::ops::{Range, RangeInclusive};
 
 use foldhash::HashSet;
-use regex::bytes::{Regex, RegexBuilder};
 use serde::Deserialize;
 
 use super::characters::{Classes, Replacements, StoredClasses, StoredReplacements};
-use crate::plan::data::{Data, Texts, require};
+use super::token_pattern::TokenPattern;
+use crate::plan::data::{Data, Texts};
 use crate::{TreeError, unsupported};
 
 const NGRAM_LENGTH_MAX: usize = 32;
-const PATTERN_BYTES_MAX: usize = 1 << 16;
-const COMPILED_PATTERN_BYTES_MAX: usize = 1 << 18;
 /// The class of white space.
 const SPACE: u8 = 1;
 
@@ -45,9 +43,7 @@ pub(super) struct Analyzer {
 #[derive(Debug)]
 enum Units {
     Words {
-        /// It matches the classes of the characters. Only those of word characters are ASCII letters, digits or `_`, so
-        /// its `\b` is Python's.
-        pattern: Regex,
+        pattern: TokenPattern,
         stop_words: HashSet<Box<[u8]>>,
     },
     Characters,
@@ -104,25 +100,16 @@ impl Analyzer {
         if shortest == 0 || shortest > longest || longest > NGRAM_LENGTH_MAX {
             return Err(unsupported(format!("its n-grams do not have lengths from 1 to {NGRAM_LENGTH_MAX}")));
         }
+        let classes = Classes::read(&classes, data)?;
         let units = match units {
-            StoredUnits::Words { pattern, stop_words } => {
-                let compile = || {
-                    RegexBuilder::new(&pattern).unicode(false).size_limit(COMPILED_PATTERN_BYTES_MAX).build()
-                };
-                let pattern = (pattern.len() <= PATTERN_BYTES_MAX).then(compile).and_then(Result::ok);
-                let pattern =
-                    pattern.ok_or_else(|| unsupported("its token pattern is too large, or damaged"))?;
-                require(pattern.captures_len() <= 2, "its token pattern has several groups")?;
-                Units::Words {
-                    pattern,
-                    stop_words: data.texts(&stop_words)?.into_iter().map(Box::from).collect(),
-                }
-            }
+            StoredUnits::Words { pattern, stop_words } => Units::Words {
+                pattern: TokenPattern::new(&pattern, classes.all())?,
+                stop_words: data.texts(&stop_words)?.into_iter().map(Box::from).collect(),
+            },
             StoredUnits::Characters => Units::Characters,
             StoredUnits::CharactersOfWords => Units::CharactersOfWords,
         };
-        let (replacements, classes) =
-            (Replacements::read(replacements, data)?, Classes::read(&classes, data)?);
+        let replacements = Replacements::read(replacements, data)?;
         Ok(Self { replacements, classes, units, lengths: shortest..=longest })
     }
 
@@ -131,8 +118,14 @@ impl Analyzer {
         scratch.units.clear();
         let is_space = |character: char| self.classes.of(character) == SPACE;
         match &self.units {
+            Units::Words { pattern, stop_words } if *self.lengths.end() == 1 => {
+                self.find_words(pattern, stop_words, scratch, |word, _| take(word));
+            }
             Units::Words { pattern, stop_words } => {
-                self.find_words(pattern, stop_words, scratch);
+                self.find_words(pattern, stop_words, scratch, |word, units| {
+                    units.push(word);
+                    units.bytes.push(b' ');
+                });
                 scratch.units.ngrams(self.lengths.clone(), 1, &mut take);
             }
             Units::Characters => {
@@ -163,7 +156,13 @@ impl Analyzer {
         }
     }
 
-    fn find_words(&self, pattern: &Regex, stop_words: &HashSet<Box<[u8]>>, scratch: &mut Scratch) {
+    fn find_words(
+        &self,
+        pattern: &TokenPattern,
+        stop_words: &HashSet<Box<[u8]>>,
+        scratch: &mut Scratch,
+        mut take: impl FnMut(&[u8], &mut Joined),
+    ) {
         let Scratch { replaced, classes, offsets, units } = scratch;
         classes.clear();
         offsets.clear();
@@ -176,19 +175,12 @@ impl Analyzer {
             }
             offsets.push(replaced.len());
         }
-        let mut add = |Range { start, end }| {
+        pattern.for_each_word(classes, |Range { start, end }| {
             let word = &replaced[if offsets.is_empty() { start..end } else { offsets[start]..offsets[end] }];
             if !stop_words.contains(word) {
-                units.push(word);
-                units.bytes.push(b' ');
+                take(word, units);
             }
-        };
-        match pattern.captures_len() {
-            1 => pattern.find_iter(classes).for_each(|found| add(found.range())),
-            _ => pattern
-                .captures_iter(classes)
-                .for_each(|found| add(found.get(1).map_or(0..0, |it| it.range()))),
-        }
+        });
     }
 
     /// Up to about `count` characters that it treats in different ways.

@@ -45,6 +45,11 @@ impl Classes {
         self.of_ascii.get(character as usize).copied().unwrap_or_else(search)
     }
 
+    /// The class of each range of code points.
+    pub(super) fn all(&self) -> &[u8] {
+        &self.classes
+    }
+
     /// The first and the last character of each class.
     pub(super) fn examples(&self) -> impl Iterator<Item = char> {
         let mut found = [None; 256];

@@ -2,6 +2,7 @@
 
 mod analyzer;
 mod characters;
+mod token_pattern;
 
 use foldhash::HashMap;
 use serde::Deserialize;
