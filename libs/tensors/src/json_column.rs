@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::decimals::short_decimal;
+use crate::json_records::Cell;
 use crate::json_text::{Json, JsonKind};
 use crate::missing::with_missing_texts;
 use crate::nested_json::fold_shape;
@@ -84,13 +84,22 @@ impl<'s> JsonColumn<'s> {
 
     /// Adds the value of the next row.
     #[inline(always)]
-    pub fn push_row(&mut self, value: Json<'_>) -> Result<(), ColumnError> {
-        // Most rows have a single value, as those before them had, and pass all checks of the shape.
-        if self.element_depth == Some(0) && self.lengths.is_empty() && value.kind() != JsonKind::List {
+    pub fn push_row<'j>(&mut self, value: impl Into<Cell<'j>>) -> Result<(), ColumnError> {
+        self.push_single_or(value.into(), Self::push_shaped_row)
+    }
+
+    /// Most rows have a single value, as those before them had, and pass all checks of the shape.
+    #[inline(always)]
+    fn push_single_or(
+        &mut self,
+        cell: Cell<'_>,
+        push_any: impl FnOnce(&mut Self, Json<'_>) -> Result<(), ColumnError>,
+    ) -> Result<(), ColumnError> {
+        if self.element_depth == Some(0) && self.lengths.is_empty() && !cell.json.text().starts_with('[') {
             self.rows += 1;
-            return self.push_element(value);
+            return self.push_element(cell);
         }
-        self.push_shaped_row(value)
+        push_any(self, cell.json)
     }
 
     fn push_shaped_row(&mut self, value: Json<'_>) -> Result<(), ColumnError> {
@@ -108,9 +117,10 @@ impl<'s> JsonColumn<'s> {
     }
 
     /// Adds the next element of a list that is the whole tensor. Its shape is checked at the end.
-    pub fn push_slice(&mut self, value: Json<'_>) -> Result<(), ColumnError> {
+    #[inline(always)]
+    pub fn push_slice<'j>(&mut self, value: impl Into<Cell<'j>>) -> Result<(), ColumnError> {
         self.takes_lists_of_one = true;
-        self.push_next(value)
+        self.push_single_or(value.into(), Self::push_next)
     }
 
     /// Adds a row that leaves the field out. Returns false if a row has several values, whose number is fixed.
@@ -265,7 +275,7 @@ impl<'s> JsonColumn<'s> {
             if *self.element_depth.get_or_insert(depth) != depth || self.row_shape.len() > depth {
                 return Err(ColumnError::Uneven);
             }
-            return self.push_element(value);
+            return self.push_element(value.into());
         }
         let depth_max = match self.expected.len() {
             0 => AXES_MAX,
@@ -295,10 +305,10 @@ impl<'s> JsonColumn<'s> {
     }
 
     #[inline(always)]
-    fn push_element(&mut self, value: Json<'_>) -> Result<(), ColumnError> {
-        match short_decimal(value.text().as_bytes()).filter(|_| self.data_type.is_float()) {
-            Some(number) if self.builder.push_as_float(number).is_ok() => Ok(()),
-            _ => self.push_any_element(value),
+    fn push_element(&mut self, cell: Cell<'_>) -> Result<(), ColumnError> {
+        match cell.decimal {
+            Some(number) if self.data_type.is_float() && self.builder.push_as_float(number).is_ok() => Ok(()),
+            _ => self.push_any_element(cell.json),
         }
     }
 

@@ -87,9 +87,17 @@ fn number_end(json: &[u8], at: usize) -> Option<usize> {
     Some(at)
 }
 
+/// The end of the number or word at `at`, which must be inside the text. `None` if it is malformed.
+#[inline(always)]
+pub(crate) fn checked_scalar_end(json: &[u8], at: usize) -> Option<usize> {
+    // The processor goes on from this end while it checks the number.
+    let end = scalar_end(json, at);
+    (number_end(json, at).is_some_and(|own| own >= end) || WORDS.contains(&&json[at..end])).then_some(end)
+}
+
 /// The next byte that is no white space, and its position.
 #[inline(always)]
-fn next_token(json: &[u8], mut at: usize) -> Option<(u8, usize)> {
+pub(crate) fn next_token(json: &[u8], mut at: usize) -> Option<(u8, usize)> {
     loop {
         match *json.get(at)? {
             b' ' | b'\n' | b'\r' | b'\t' => at += 1,
@@ -103,7 +111,8 @@ pub(crate) fn is_well_formed(json: &[u8]) -> bool {
     value_end(json).is_some_and(|end| next_token(json, end).is_none())
 }
 
-fn value_end(json: &[u8]) -> Option<usize> {
+/// The end of the value at the beginning of a text. `None` if it is malformed.
+pub(crate) fn value_end(json: &[u8]) -> Option<usize> {
     let find = |byte: u8, at: usize| next_token(json, at).filter(|next| next.0 == byte).map(|(_, at)| at);
     // The brackets that are still to come: the next, and those after it.
     let (mut closer, mut outer, mut at) = (None, Vec::new(), 0);
@@ -122,14 +131,7 @@ fn value_end(json: &[u8]) -> Option<usize> {
                     continue;
                 }
             },
-            (_, at) => {
-                // The processor goes on from this end while it checks the number.
-                let end = scalar_end(json, at);
-                if number_end(json, at).is_none_or(|own| own < end) && !WORDS.contains(&&json[at..end]) {
-                    return None;
-                }
-                end
-            }
+            (_, at) => checked_scalar_end(json, at)?,
         };
         loop {
             let Some(expected) = closer else { return Some(at) };

@@ -17,7 +17,7 @@ pub enum SyntaxError {
 
 /// The text of one well-formed value, without white space around it.
 #[derive(Debug, Clone, Copy)]
-pub struct Json<'a>(&'a str);
+pub struct Json<'a>(pub(crate) &'a str);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JsonKind {
@@ -47,8 +47,7 @@ impl<'a> Json<'a> {
 
     /// Checks the syntax, without recursion. An error gives the position, and nothing of the text.
     pub fn parse(body: &'a [u8]) -> Result<Self, SyntaxError> {
-        let text = str::from_utf8(body)?;
-        let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+        let text = body_text(body)?;
         if !json_syntax::is_well_formed(text.as_bytes()) {
             // serde_json says what is wrong.
             python_json::from_slice::<IgnoredAny>(text.as_bytes())?;
@@ -99,6 +98,11 @@ impl<'a> Json<'a> {
     }
 }
 
+/// A body without its byte order mark.
+pub(crate) fn body_text(body: &[u8]) -> Result<&str, std::str::Utf8Error> {
+    str::from_utf8(body).map(|text| text.strip_prefix('\u{feff}').unwrap_or(text))
+}
+
 pub struct JsonEntries<'a>(JsonValues<'a>);
 
 impl<'a> Iterator for JsonEntries<'a> {
@@ -126,7 +130,7 @@ impl<'a> Iterator for JsonEntries<'a> {
 const CHUNK_BYTES: usize = 32;
 
 /// The values that follow an opening bracket. The keys of an object count as values.
-pub struct JsonValues<'a>(&'a str);
+pub struct JsonValues<'a>(pub(crate) &'a str);
 
 impl JsonValues<'_> {
     #[inline(always)]

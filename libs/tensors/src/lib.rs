@@ -12,6 +12,7 @@ mod data_type;
 pub mod decimals;
 pub mod elements;
 pub mod json_column;
+pub mod json_records;
 mod json_syntax;
 pub mod json_text;
 pub mod json_writer;

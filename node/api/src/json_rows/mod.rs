@@ -9,6 +9,7 @@
 mod derived;
 mod for_service;
 mod lenient;
+mod matrix_rows;
 pub mod message;
 mod sent_field;
 mod table;
@@ -25,6 +26,7 @@ use starling_proto::inference::{InferParameter, ModelInferRequest};
 use starling_serving::context::AsSent;
 use starling_serving::request_schema::RequestSchema;
 use starling_tensors::json_column;
+use starling_tensors::json_records::Records;
 use starling_tensors::json_text::{Json, JsonKind};
 
 pub use self::for_service::read_for_service;
@@ -104,12 +106,30 @@ type Entry<'j> = (Cow<'j, str>, Json<'j>);
 
 /// Reads a body for a model with this schema. An error names the row and the field, and never repeats a value.
 pub fn read(body: &[u8], schema: &RequestSchema, dialect: Dialect) -> Result<RowsRequest, RequestError> {
+    if let Some(rows) = read_in_one_pass(body, schema, dialect) {
+        return Ok(rows);
+    }
     let body = Json::parse(body).map_err(|error| error.to_string())?;
     let Some(unwrapped) = wrapped::rows_in(body, schema, dialect) else {
         return read_rows(body, schema, dialect);
     };
     wrapped::require_only_rows(&unwrapped)?;
     Ok(RowsRequest { is_wrapped: true, ..read_rows(unwrapped.rows, schema, dialect)? })
+}
+
+/// Reads a bare list of objects without checking its syntax first. It leaves every error to the general path, where
+/// a syntax error in the last row wins over a wrong value in the first.
+fn read_in_one_pass(body: &[u8], schema: &RequestSchema, dialect: Dialect) -> Option<RowsRequest> {
+    if schema.envelope.is_some() || !matches!(dialect, Dialect::Predict | Dialect::Mlflow) {
+        return None;
+    }
+    let records = Records::from_body(body)?;
+    let mut table = JsonTable::new(schema, dialect);
+    if !table.is_record(records.first) {
+        return None;
+    }
+    table.add_records(records).ok()?;
+    finish(table, ModelInferRequest::default(), AnswerForm::Rows).ok()
 }
 
 fn read_rows(body: Json<'_>, schema: &RequestSchema, dialect: Dialect) -> Result<RowsRequest, RequestError> {
@@ -158,9 +178,7 @@ fn read_as_written(
 /// Reads an object whose lists are columns, and whose other values belong to all rows.
 fn read_columns<'j>(body: Json<'j>, mut table: JsonTable<'_, 'j>) -> Result<RowsRequest, RequestError> {
     table.add_columns(body)?;
-    let (mut request, as_sent) = (ModelInferRequest::default(), table.as_sent());
-    let (rows, kept) = table.finish(&mut request)?;
-    Ok(RowsRequest { request, form: AnswerForm::Rows, rows, kept, as_sent, is_wrapped: false })
+    finish(table, ModelInferRequest::default(), AnswerForm::Rows)
 }
 
 fn read_json<'j>(
@@ -208,6 +226,14 @@ fn read_json<'j>(
             return Err(format!("the body must be an object or a list, and is {}", other.in_words()).into());
         }
     };
+    finish(table, request, form)
+}
+
+fn finish(
+    table: JsonTable<'_, '_>,
+    mut request: ModelInferRequest,
+    form: AnswerForm,
+) -> Result<RowsRequest, RequestError> {
     let as_sent = table.as_sent();
     let (rows, kept) = table.finish(&mut request)?;
     Ok(RowsRequest { request, form, rows, kept, as_sent, is_wrapped: false })
@@ -341,6 +367,12 @@ fn of_kind<'j>(key: &str, value: Json<'j>, kind: JsonKind) -> Result<Json<'j>, S
 
 fn unknown_key(key: &str, known: &str) -> String {
     format!("the key '{}' is not expected here; the keys are {known}", shortened(key))
+}
+
+/// Names are short, so this is faster than the call of `memcmp` that `==` makes.
+#[inline(always)]
+fn is_same(one: &str, other: &str) -> bool {
+    one.len() == other.len() && one.bytes().zip(other.bytes()).all(|(one, other)| one == other)
 }
 
 fn shortened(name: &str) -> &str {

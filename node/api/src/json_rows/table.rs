@@ -11,12 +11,14 @@ use starling_serving::context::AsSent;
 use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
 use starling_tensors::bytes_elements;
 use starling_tensors::json_column::JsonColumn;
+use starling_tensors::json_records::{Cell, Record, Records};
 use starling_tensors::json_text::{Json, JsonKind};
 use starling_tensors::missing::{MISSING_TEXT, UNREAD_PARAMETER, UNREAD_TYPE};
 use starling_tensors::ranks::ItemId;
 
+use super::matrix_rows::MatrixRows;
 use super::sent_field::{SentField, located};
-use super::{Dialect, PassThroughJson, shortened};
+use super::{Dialect, PassThroughJson, is_same, shortened};
 
 /// Most names of fields that an error lists.
 const LISTED_MAX: usize = 20;
@@ -59,32 +61,51 @@ impl<'s, 'j> JsonTable<'s, 'j> {
 
     /// Adds a list of rows. Either all are objects with fields, or all are values for the only input.
     pub(super) fn add_rows(&mut self, rows: Json<'j>) -> Result<(), String> {
-        let Some(first) = rows.elements().next() else {
+        let Some(records) = Records::new(rows) else {
             let cause = if self.schema.ranking.is_some() { ", so the request has no candidates" } else { "" };
             return Err(format!("the list has no rows{cause}"));
         };
-        if !self.is_record(first) {
-            let index = self.only_field(first)?;
+        if !self.is_record(records.first) {
+            let index = self.only_field(records.first)?;
             return rows
                 .elements()
                 .try_for_each(|row| self.add_value(index, row).and_then(|()| self.end_row()));
         }
-        if self.add_as_matrix(rows.elements().map(Json::entries)).is_some() {
+        self.add_records(records)
+    }
+
+    /// Adds rows that are objects with fields.
+    pub(super) fn add_records(&mut self, mut records: Records<'j>) -> Result<(), String> {
+        if self.add_as_matrix(|matrix| matrix.add_records(records.clone())).is_some() {
             return Ok(());
         }
-        rows.elements().try_for_each(|row| match row.kind() {
-            JsonKind::Object => self.add_record(row.entries()),
-            other => {
-                Err(format!("row {}: expected an object like row 1, got {}", self.rows + 1, other.in_words()))
+        let mut indexes = Vec::with_capacity(self.fields.len());
+        self.add_record(records.first.entries(), |index| indexes.push(index))?;
+        while let Some(record) = records.next_record().map_err(|error| error.to_string())? {
+            match record {
+                Record::Repeated(cells) => {
+                    for (index, cell) in indexes.iter().zip(cells) {
+                        self.add_value(*index, *cell)?;
+                    }
+                    self.end_row()?;
+                }
+                Record::Other(row) if row.kind() == JsonKind::Object => {
+                    self.add_record(row.entries(), |_| {})?
+                }
+                Record::Other(row) => {
+                    let kind = row.kind().in_words();
+                    return Err(format!("row {}: expected an object like row 1, got {kind}", self.rows + 1));
+                }
             }
-        })
+        }
+        Ok(())
     }
 
     /// Adds the only row of a request.
     pub(super) fn add_only_row(&mut self, entries: Vec<(Cow<'j, str>, Json<'j>)>) -> Result<(), String> {
-        match self.add_as_matrix(std::iter::once(entries.iter().cloned())) {
+        match self.add_as_matrix(|matrix| matrix.add_row(entries.iter().cloned(), |_, _| {})) {
             Some(()) => Ok(()),
-            None => self.add_record(entries.into_iter()),
+            None => self.add_record(entries.into_iter(), |_| {}),
         }
     }
 
@@ -103,47 +124,25 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         self.end_row()
     }
 
-    /// A shortcut for a model whose fields are the named columns of one matrix of floats: one tensor costs much less
-    /// than one for each column. Returns `None` and changes nothing if the rows need the general path, which also
-    /// describes their errors.
-    fn add_as_matrix(
-        &mut self,
-        rows: impl Iterator<Item = impl Iterator<Item = (Cow<'j, str>, Json<'j>)>>,
-    ) -> Option<()> {
-        let schema = self.schema;
-        let [matrix] = &schema.matrices[..] else { return None };
-        let (data_type, width) = (matrix.input.data_type, matrix.columns.len());
-        let is_column = |(field, column): (&RequestField, &String)| {
-            field.name == *column && field.data_type == Some(data_type)
-        };
-        let applies = self.dialect != Dialect::CommandLine
-            && schema.is_plain()
-            && matches!(data_type, DataType::Fp32 | DataType::Fp64)
-            && schema.fields.len() == width
-            && schema.fields.iter().zip(&matrix.columns).all(is_column);
-        if !applies {
-            return None;
-        }
-        let mut column = JsonColumn::new(data_type, &matrix.input.shape, false);
-        let (mut values, mut count) = (vec![None; width], 0);
-        for row in rows {
-            for (next, (name, value)) in row.enumerate() {
-                let is_next = matrix.columns.get(next).is_some_and(|column| is_same(column, &name));
-                let index = if is_next { next } else { schema.position(&name)? };
-                if value.kind() == JsonKind::List || values[index].replace(value).is_some() {
-                    return None;
-                }
-            }
-            values.iter_mut().try_for_each(|value| column.push_slice(value.take()?).ok())?;
-            count += 1;
-        }
+    /// Returns `None` and changes nothing if the rows need the general path.
+    fn add_as_matrix(&mut self, add: impl FnOnce(&mut MatrixRows<'s, 'j>) -> Option<()>) -> Option<()> {
+        let mut matrix = MatrixRows::new(self.schema, self.dialect)?;
+        add(&mut matrix)?;
+        let width = self.schema.fields.len();
         let field = self.field_at(width);
-        (field.column, field.shape) = (Some(column), Some(vec![count as i64, width as i64]));
-        (self.rows, self.has_joined_columns) = (count, true);
+        field.column = Some(matrix.column);
+        field.shape = Some(vec![matrix.rows as i64, width as i64]);
+        self.rows = matrix.rows;
+        self.has_joined_columns = true;
         Some(())
     }
 
-    fn add_record(&mut self, entries: impl Iterator<Item = (Cow<'j, str>, Json<'j>)>) -> Result<(), String> {
+    /// `found` gets the index of each entry's field.
+    fn add_record(
+        &mut self,
+        entries: impl Iterator<Item = (Cow<'j, str>, Json<'j>)>,
+        mut found: impl FnMut(usize),
+    ) -> Result<(), String> {
         let mut next = 0;
         for (name, value) in entries {
             // Callers usually send the fields in the order of the signature.
@@ -152,6 +151,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
                 _ => self.index_of(&name, Some(self.rows + 1))?,
             };
             self.add_value(index, value)?;
+            found(index);
             next = index + 1;
         }
         self.end_row()
@@ -286,7 +286,8 @@ impl<'s, 'j> JsonTable<'s, 'j> {
     }
 
     #[inline(always)]
-    fn add_value(&mut self, index: usize, value: Json<'j>) -> Result<(), String> {
+    fn add_value(&mut self, index: usize, value: impl Into<Cell<'j>>) -> Result<(), String> {
+        let cell = value.into();
         let row = self.rows + 1;
         if self.field_at(index).rows < self.rows {
             self.fill_gaps(index)?;
@@ -296,7 +297,11 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         if field.rows >= row {
             return Err(located(Some(row), name, "is in the row twice"));
         }
-        if let Err(problem) = field.push(value, JsonColumn::push_row) {
+        if let Err(problem) = field.push(
+            cell.json,
+            #[inline(always)]
+            |column, _| column.push_row(cell),
+        ) {
             field.fail(located(Some(row), name, problem))?;
         }
         self.values_in_row += 1;
@@ -514,12 +519,6 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         }
         if names.is_empty() { "none".to_owned() } else { names.join(", ") }
     }
-}
-
-/// Names are short, so this is faster than the call of `memcmp` that `==` makes.
-#[inline(always)]
-fn is_same(one: &str, other: &str) -> bool {
-    one.len() == other.len() && one.bytes().zip(other.bytes()).all(|(one, other)| one == other)
 }
 
 fn only(mut indexes: impl Iterator<Item = usize>) -> Option<usize> {

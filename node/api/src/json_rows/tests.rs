@@ -402,3 +402,48 @@ fn an_input_wins_over_an_envelope_of_its_name_except_for_mlflow() {
     let found = read(br#"{"inputs": [[1, 2], [3, 4]]}"#, &model, Dialect::Mlflow).unwrap();
     assert_eq!((found.form, found.rows), (AnswerForm::Predictions, 2));
 }
+
+#[test]
+fn rows_that_repeat_their_keys_are_read_like_rows_that_are_spaced_differently() {
+    let values = [
+        "1",
+        "-0",
+        "0.25",
+        "17.0",
+        "-3",
+        "70000",
+        "1e2",
+        "0.12345678901234567",
+        "null",
+        "NaN",
+        "true",
+        "\"7\"",
+        "\"x\"",
+        "[1]",
+    ];
+    let mut accepted = 0;
+    for seed in 0..SEEDS {
+        let mut random = Random::new(seed);
+        let types = ["FP16", "FP32", "FP64", "INT64", "BYTES"];
+        let typed =
+            schema(vec![input("a", random.pick(&types), &[-1]), input("b", random.pick(&types), &[-1, 1])]);
+        for model in [typed, named_matrix("FP32"), schema(vec![input("a", "FP64", &[-1]), kept("b")])] {
+            let mut repeated = Vec::new();
+            let mut spaced = Vec::new();
+            for row in 0..4 {
+                let [one, other] = random.pick(&[["b", "a"], ["b", "a"], ["a", "b"]]);
+                let entries =
+                    format!(r#""{one}": {}, "{other}": {}"#, random.pick(&values), random.pick(&values));
+                repeated.push(format!("{{{entries}}}"));
+                spaced.push(format!("{{{}{entries}}}", " ".repeat(row)));
+            }
+            let read =
+                |body: String| predict(&body, &model).map(|found| (found.request, found.rows, found.kept));
+            let expected = read(format!(r#"{{"dataframe_records": [{}]}}"#, spaced.join(",")));
+            assert_eq!(read(format!("[{}]", repeated.join(","))), expected, "{repeated:?}");
+            assert!(read(format!("[{},]", repeated.join(","))).unwrap_err().contains("is not JSON"));
+            accepted += usize::from(expected.is_ok());
+        }
+    }
+    assert!(accepted > 100, "{accepted}");
+}
