@@ -1,12 +1,16 @@
 //! Writes the raw contents of a tensor as JSON.
 
-use std::fmt::Write as _;
+use std::fmt::{self, Debug, Write as _};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
 use crate::missing::MISSING_TEXT;
 use crate::{DataType, Scalar, bytes_elements, elements};
+
+/// A number with more binary digits after its point is never exactly between its two shortest decimal forms.
+const FP32_TIE_BITS: u32 = 15;
+const FP64_TIE_BITS: u32 = 26;
 
 /// The conventions for values that JSON lacks. NaN and the infinities are null unless a style has names for them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,7 +58,7 @@ impl JsonWriter<'_> {
         };
         let (element, rest) = next.ok_or(WriteError::CutOff)?;
         self.rest = rest;
-        // Writing to a string cannot fail. `Debug` writes the shortest digits that are read back as the same number.
+        // Writing to a string cannot fail.
         let _ = match elements::read(self.data_type, element) {
             Scalar::Bool(flag) => write!(json, "{flag}"),
             Scalar::Integer(number) if number < 0 => write!(json, "{}", number as i64),
@@ -65,8 +69,10 @@ impl JsonWriter<'_> {
                 f64::NEG_INFINITY => "\"-Infinity\"",
                 _ => "\"NaN\"",
             }),
-            Scalar::Float(number) if self.data_type == DataType::Fp64 => write!(json, "{number:?}"),
-            Scalar::Float(number) => write!(json, "{:?}", number as f32),
+            Scalar::Float(number) if self.data_type == DataType::Fp64 => {
+                write_float(number, FP64_TIE_BITS, json)
+            }
+            Scalar::Float(number) => write_float(number as f32, FP32_TIE_BITS, json),
             _ => return self.write_bytes(element, json),
         };
         Ok(())
@@ -82,6 +88,23 @@ impl JsonWriter<'_> {
             }
         }
         Ok(())
+    }
+}
+
+/// Writes the shortest digits that are read back as the same number, exactly as `Debug` does. `zmij` is faster, but
+/// differs in exponents and in the rounding of ties, so it gets only numbers without either.
+#[inline]
+fn write_float<F: zmij::Float + Debug + Into<f64> + Copy>(
+    number: F,
+    tie_bits: u32,
+    json: &mut String,
+) -> fmt::Result {
+    let magnitude = f64::abs(number.into());
+    let scaled = magnitude * f64::from(1_u32 << tie_bits);
+    if (0.001..1e9).contains(&magnitude) && scaled > scaled as i64 as f64 {
+        json.write_str(zmij::Buffer::new().format_finite(number))
+    } else {
+        write!(json, "{number:?}")
     }
 }
 
@@ -115,5 +138,24 @@ pub fn push_quoted(text: &str, json: &mut String) {
     match text.bytes().all(|byte| byte >= b' ' && byte != b'"' && byte != b'\\') {
         true => json.extend(["\"", text, "\""]),
         false => json.push_str(&serde_json::Value::from(text).to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    proptest::proptest! {
+        #![proptest_config(proptest::prelude::ProptestConfig::with_cases(20_000))]
+
+        #[test]
+        fn floats_are_written_as_the_standard_library_writes_them(bits: i64, shift in 0..64, power in -80..10) {
+            let double = (bits >> shift) as f64 * 2_f64.powi(power);
+            let single = double as f32;
+            let mut json = String::new();
+            write_json("FP64", &double.to_le_bytes(), &mut json).unwrap();
+            write_json("FP32", &single.to_le_bytes(), &mut json).unwrap();
+            assert_eq!(json, format!("[{double:?}][{single:?}]"));
+        }
     }
 }
