@@ -1,7 +1,6 @@
 //! The categories that a model was trained on, and how the cells of a text file are matched with them.
 
-use std::collections::{HashMap, HashSet};
-
+use foldhash::{HashMap, HashSet};
 use serde::Deserialize;
 
 use crate::missing::{MISSING_TEXT, is_word_for_missing};
@@ -67,7 +66,7 @@ impl From<Vec<String>> for KnownCategories {
 impl<'a> FromIterator<&'a [u8]> for KnownCategories {
     fn from_iter<T: IntoIterator<Item = &'a [u8]>>(categories: T) -> Self {
         let exact: HashSet<Box<[u8]>> = categories.into_iter().map(Box::from).collect();
-        let (mut by_trimmed, mut by_value) = (HashMap::new(), HashMap::new());
+        let (mut by_trimmed, mut by_value) = (HashMap::default(), HashMap::default());
         for category in &exact {
             let entry = by_trimmed.entry(category.trim_ascii().into());
             entry.and_modify(|only| *only = None).or_insert_with(|| Some(category.clone()));

@@ -106,7 +106,8 @@ impl<'s> JsonColumn<'s> {
         let is_first = self.element_depth.is_none();
         self.push_next(value)?;
         // Later rows must have the shape of the first one.
-        if is_first && self.shape_of_rows().is_none() {
+        let is_single = self.row_shape.is_empty() && self.expected == [-1];
+        if is_first && !is_single && self.shape_of_rows().is_none() {
             let given = match &self.row_shape[..] {
                 [] => value.kind().in_words().to_owned(),
                 lengths => in_words(lengths, "values"),
@@ -232,9 +233,12 @@ impl<'s> JsonColumn<'s> {
         self.push_value_gaps();
     }
 
-    pub fn finish(self) -> Result<Contents, ColumnError> {
+    /// Takes the values out of the column, which is too large to be moved cheaply.
+    pub fn finish(&mut self) -> Result<Contents, ColumnError> {
         let is_ragged = self.is_ragged();
-        let contents = self.builder.finish().map_err(|_| ColumnError::TooLargeForFloats)?;
+        let builder =
+            std::mem::replace(&mut self.builder, TensorBuilder::new(self.data_type, coercion::ROWS, 0));
+        let contents = builder.finish().map_err(|_| ColumnError::TooLargeForFloats)?;
         if !is_ragged {
             return Ok(contents);
         }

@@ -267,7 +267,9 @@ impl InputRules {
             next = position + 1;
             let spec = &signature.inputs[position];
             let has_its_type = input.datatype == spec.data_type.name();
-            if has_its_type || self.is_table {
+            // `remove` hashes its key even if the map is empty.
+            let has_parameters = !input.parameters.is_empty();
+            if has_parameters && (has_its_type || self.is_table) {
                 input.parameters.remove(NULL_PARAMETER);
             }
             if !self.is_table {
@@ -276,7 +278,7 @@ impl InputRules {
             if spec.shape.len() == 1 && matches!(input.shape[..], [_, 1]) {
                 input.shape.pop();
             }
-            let missing = input.parameters.remove(MISSING_PARAMETER);
+            let missing = if has_parameters { input.parameters.remove(MISSING_PARAMETER) } else { None };
             if has_its_type && missing.is_none() || !make_raw(request) {
                 continue;
             }

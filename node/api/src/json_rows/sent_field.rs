@@ -82,13 +82,13 @@ impl<'s, 'j> SentField<'s, 'j> {
     pub(super) fn add_to(&mut self, request: &mut ModelInferRequest, dialect: Dialect) -> Result<(), String> {
         let Self { name, described, .. } = *self;
         let mut tensor = InferInputTensor { name: name.to_owned(), ..InferInputTensor::default() };
-        let contents = match self.column.take() {
+        let contents = match &mut self.column {
             None if self.unread.is_some() => Ok(None),
             None => {
                 tensor.shape = vec![self.values.len() as i64];
                 json_column::untyped(&self.values, described.is_some_and(|field| field.is_lookup_key))
             }
-            Some(mut column) => {
+            Some(column) => {
                 column.end();
                 let is_binary = described.is_some_and(|field| field.data_type == Some(DataType::Bytes));
                 if dialect == Dialect::Mlflow && is_binary && !column.has_bytes {
@@ -98,7 +98,9 @@ impl<'s, 'j> SentField<'s, 'j> {
                     || located(None, name, "has no axis for rows, so a request can have only one row");
                 tensor.shape = self.shape.take().or_else(|| column.shape_of_rows()).ok_or_else(no_rows)?;
                 if dialect != Dialect::Message || column.data_type() != DataType::Bytes {
-                    tensor.parameters.extend(first_unusual_rows(&column));
+                    for (name, row) in first_unusual_rows(column) {
+                        tensor.parameters.insert(name, row);
+                    }
                 }
                 column.finish().map(Some)
             }
@@ -107,12 +109,17 @@ impl<'s, 'j> SentField<'s, 'j> {
             contents.map_err(|problem| located(None, name, problem))?
         {
             data_type.name().clone_into(&mut tensor.datatype);
-            tensor.parameters.extend((!missing.is_empty()).then(|| missing_parameter(&missing)));
-            tensor.parameters.extend(
-                (!self.absent.is_empty()).then(|| positions_parameter(ABSENT_PARAMETER, &self.absent)),
-            );
-            let packing = packing.map(|packing| InferParameter::text(packing.to_parameter()));
-            tensor.parameters.extend(packing.map(|packing| (PACKED_PARAMETER.to_owned(), packing)));
+            if !missing.is_empty() {
+                tensor.parameters.extend([missing_parameter(&missing)]);
+            }
+            if !self.absent.is_empty() {
+                tensor.parameters.extend([positions_parameter(ABSENT_PARAMETER, &self.absent)]);
+            }
+            if let Some(packing) = packing {
+                tensor
+                    .parameters
+                    .insert(PACKED_PARAMETER.to_owned(), InferParameter::text(packing.to_parameter()));
+            }
             request.inputs.push(tensor);
             request.raw_input_contents.push(raw.into());
         }

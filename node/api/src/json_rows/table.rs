@@ -253,18 +253,18 @@ impl<'s, 'j> JsonTable<'s, 'j> {
 
     /// Adds the tensors to a request. Returns the number of rows, and the pass-through fields.
     pub(super) fn finish(
-        self,
+        mut self,
         request: &mut ModelInferRequest,
     ) -> Result<(usize, Vec<PassThroughJson>), String> {
         self.check_required(Some(1))?;
         request.inputs.reserve_exact(self.width);
         request.raw_input_contents.reserve_exact(self.width);
         let mut kept = Vec::new();
-        for mut field in self.fields.into_iter().flatten() {
+        for field in self.fields.iter_mut().flatten() {
             if let Err(error) = field.add_to(request, self.dialect) {
                 field.fail(error)?;
             }
-            if let Some(error) = field.unread {
+            if let Some(error) = field.unread.take() {
                 request.inputs.push(InferInputTensor {
                     name: field.name.to_owned(),
                     datatype: UNREAD_TYPE.to_owned(),

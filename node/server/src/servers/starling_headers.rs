@@ -135,14 +135,14 @@ pub(super) fn choices(parameters: &ParameterMap) -> impl Iterator<Item = (&str, 
 fn response_header(key: &str, choice: &ParameterChoice) -> Option<(HeaderName, HeaderValue)> {
     let name = match key {
         // Constant names need no allocation.
-        "starling_decision" => HeaderName::from_static("x-starling-decision"),
-        "starling_epoch" => HeaderName::from_static("x-starling-epoch"),
-        "starling_version" => HeaderName::from_static("x-starling-version"),
-        "starling_node" => HeaderName::from_static("x-starling-node"),
-        "starling_propensity" => HeaderName::from_static("x-starling-propensity"),
-        "starling_rollout" => HeaderName::from_static("x-starling-rollout"),
-        "starling_arm" => HeaderName::from_static("x-starling-arm"),
-        "starling_sticky" => HeaderName::from_static("x-starling-sticky"),
+        "starling_decision" => const { HeaderName::from_static("x-starling-decision") },
+        "starling_epoch" => const { HeaderName::from_static("x-starling-epoch") },
+        "starling_version" => const { HeaderName::from_static("x-starling-version") },
+        "starling_node" => const { HeaderName::from_static("x-starling-node") },
+        "starling_propensity" => const { HeaderName::from_static("x-starling-propensity") },
+        "starling_rollout" => const { HeaderName::from_static("x-starling-rollout") },
+        "starling_arm" => const { HeaderName::from_static("x-starling-arm") },
+        "starling_sticky" => const { HeaderName::from_static("x-starling-sticky") },
         _ => {
             let word = key.strip_prefix(PARAMETER_PREFIX)?;
             format!("{HEADER_PREFIX}{}", word.replace('_', "-")).parse().ok()?
