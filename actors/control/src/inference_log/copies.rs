@@ -18,7 +18,7 @@ use super::copy_stamps::{
     Stamps, TableStamps, of_absent_nodes, stamp_to_wire, stamps_from_wire, stamps_to_wire,
 };
 use super::disk_mark::OWNER;
-use super::node_log::{InferenceLogError, InferenceLogInner, add_models_with_tables};
+use super::node_log::{InferenceLogError, InferenceLogInner, add_models_with_tables, table};
 use super::table_choice::{TableChoice, table_of};
 use super::transfer::{CopyError, Existing, fetch_tables, is_data, listed};
 use super::worker_protocol::labels_table;
@@ -46,6 +46,15 @@ pub(super) struct Copied {
     pub missing: u64,
     /// Models with a table on another node. It was copied only if it was chosen.
     pub models: BTreeSet<String>,
+    /// The number of copies that had been deleted until then.
+    pub deleted_before: u64,
+}
+
+impl Copied {
+    /// The paths of a table on all nodes.
+    pub(super) fn tables(&self, name: &str) -> Vec<String> {
+        self.places.iter().map(|place| table(place, name)).collect()
+    }
 }
 
 impl InferenceLogInner {
@@ -61,8 +70,10 @@ impl InferenceLogInner {
         let _transferring = self.transferring.lock().await;
         let copying = self.copying.lock().await;
         results.extend(join_all(ordinary.into_iter().map(copy)).await);
+        let mut copied =
+            Copied { deleted_before: self.deleted_copies.load(Ordering::SeqCst), ..Copied::default() };
         drop(copying);
-        let (mut copied, mut offers) = (Copied::default(), BTreeMap::new());
+        let mut offers = BTreeMap::new();
         for (node, listing) in results {
             match listing {
                 Ok(listing) => {
@@ -322,6 +333,7 @@ impl InferenceLogInner {
         for copy in self.copies()? {
             if node_of(&copy).is_some_and(|node| !kept.contains_key(&node)) {
                 self.upkeep.release_copies().await;
+                self.deleted_copies.fetch_add(has_tables(&copy).into(), Ordering::SeqCst);
                 fs::remove_dir_all(copy)?;
             }
         }
@@ -370,6 +382,10 @@ fn unless_missing(removed: io::Result<()>) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
     }
+}
+
+pub(super) fn has_tables(folder: &Path) -> bool {
+    fs::read_dir(folder).is_ok_and(|entries| entries.flatten().any(|entry| entry.path().is_dir()))
 }
 
 fn tables_in(folder: &Path, choice: &TableChoice) -> io::Result<BTreeSet<String>> {

@@ -18,6 +18,7 @@ use super::drift_reference::{DriftReference, orphans};
 use super::logged_outputs::LoggedOutputs;
 use super::losses::micros;
 use super::node_log::{InferenceLog, InferenceLogError, InferenceLogInner, call_worker, captures, work};
+use super::table_choice::TableChoice;
 use super::worker_protocol::{Baseline, DriftQuestion, DriftResult, LogWork, LogWorkReply};
 use super::{Capture, INTERVALS_AFTER_FAILURE};
 use crate::alerts::Alert;
@@ -58,7 +59,8 @@ impl InferenceLog {
         // Other users of this machine must not read the result.
         let folder = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()?;
         let (out, mut notes) = (folder.path().join("drift"), Vec::new());
-        let tables = self.record.tables_of(&model, &mut notes).await;
+        let copied = self.record.bring_up_to_date(&TableChoice::only([&model]), &mut notes).await;
+        let tables = copied.tables(&model);
         let until = question.until_unix_us.unwrap_or_else(|| jiff::Timestamp::now().as_microsecond());
         let earlier = if let Baseline::Earlier(length) = question.baseline { micros(length) } else { 0 };
         let from = until.saturating_sub(micros(question.last)).saturating_sub(earlier);
@@ -66,6 +68,7 @@ impl InferenceLog {
         work(&LogWork::CompareDrift { model, tables, question, out: out.clone() }).await?;
         let found = DriftResponse::decode(&*tokio::fs::read(out).await?);
         let mut found: DriftResponse = found.map_err(|error| InferenceLogError::Failed(error.to_string()))?;
+        notes.extend(self.record.note_on_deleted_copies(&copied));
         found.notes.extend(notes);
         Ok(found)
     }
@@ -182,10 +185,12 @@ async fn keep_looking(record: Arc<InferenceLogInner>, looks: Arc<DriftResults>) 
                 continue;
             }
             let mut gaps = Vec::new();
-            let tables = record.tables_of(&model, &mut gaps).await;
+            let copied = record.bring_up_to_date(&TableChoice::only([&model]), &mut gaps).await;
+            let tables = copied.tables(&model);
             let outputs = LoggedOutputs::from_state(&state, &model);
             let reply =
                 call_worker(&LogWork::Drift { model: model.clone(), tables, reference: spec, outputs }).await;
+            gaps.extend(record.note_on_deleted_copies(&copied));
             let is_incomplete = !gaps.is_empty() || reply.is_err();
             let found = match reply {
                 Ok(LogWorkReply::Looked(found)) => found,

@@ -398,6 +398,8 @@ impl InferenceLogInner {
     pub(super) async fn drop_copies(&self) -> Result<(), InferenceLogError> {
         // A background that is being drawn may have erased rows. It can be searched once the log names it.
         drop(self.sampling.lock().await);
+        // At its start, a node may be fetching its own tables into `incoming`.
+        drop(self.writing.lock().await);
         let (_transferring, _copying) = (self.transferring.lock().await, self.copying.lock().await);
         self.drop_incoming()?;
         Ok(self.drop_replaceable_copies().await?)

@@ -1,22 +1,21 @@
 //! Hands the inference log of a leaving node to a member that stays, its custodian. A handover is a last copy.
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use std::{fs, io};
 
 use futures::future::join_all;
 use starling_domain::handover::HANDOVER_SINCE;
-use starling_domain::{Command, CopyStamp, MemberCommand, NodeId, Principal, RequestId, State};
+use starling_domain::{Command, CopyStamp, FeatureLevel, MemberCommand, NodeId, Principal, RequestId, State};
 use starling_proto::peer::TakeOverRequest;
 use starling_raft::consensus::ProposeError;
 use starling_raft::membership::is_non_voting;
 use tonic::Code;
 use uuid::Uuid;
 
-use super::copies::sync_all;
+use super::copies::{has_tables, sync_all};
 use super::copy_stamps::stamps_from_wire;
 use super::node_log::{InferenceLog, InferenceLogError, InferenceLogInner, captures};
 use super::table_choice::TableChoice;
@@ -24,6 +23,8 @@ use super::transfer::{CopyError, client};
 use super::{journal, peers};
 use crate::peer_health::{staying, while_healthy};
 
+/// An older node copies until its disk is full, and only then refuses.
+const EARLY_REFUSAL_SINCE: FeatureLevel = FeatureLevel::new(19);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
@@ -154,21 +155,35 @@ impl InferenceLogInner {
             return Ok(());
         }
         let health = self.peers.health().borrow().clone();
-        let Some(&to) = staying(&state, &health, me, me).first() else {
+        let mut refusals = Vec::new();
+        for to in staying(&state, &health, me, me) {
+            let is_older =
+                state.members.get(to).is_none_or(|member| member.max_feature_level < EARLY_REFUSAL_SINCE);
+            if is_older && !refusals.is_empty() {
+                continue;
+            }
+            let text = |reason: &str| format!("node {to} has not copied the inference log: {reason}");
+            let failed = |reason: String| HandoverError::Failed(text(&reason));
+            let mut client = client(&self.peers, to).map_err(failed)?;
+            // Each file of the copy has a time limit of its own.
+            let call = client.take_over(TakeOverRequest { node_id: me.get() });
+            match while_healthy(&self.peers, to, Box::pin(call)).await.map_err(failed)? {
+                Ok(_) => return Ok(()),
+                Err(status) if status.code() == Code::ResourceExhausted => {
+                    refusals.push((to, text(status.message())))
+                }
+                Err(status) => return Err(failed(status.message().to_owned())),
+            }
+        }
+        let Some(((_, first), others)) = refusals.split_first() else {
             return Err(HandoverError::Blocked("no other node without `non_voting` is running".to_owned()));
         };
-        let text = |why: &str| format!("node {to} has not copied the inference log: {why}");
-        let failed = |why: String| HandoverError::Failed(text(&why));
-        let mut client = client(&self.peers, to).map_err(failed)?;
-        // Each file of the copy has a time limit of its own.
-        let call = client.take_over(TakeOverRequest { node_id: me.get() });
-        match while_healthy(&self.peers, to, Box::pin(call)).await.map_err(failed)? {
-            Ok(_) => Ok(()),
-            Err(status) if status.code() == Code::ResourceExhausted => {
-                Err(HandoverError::Blocked(text(status.message())))
-            }
-            Err(status) => Err(failed(status.message().to_owned())),
-        }
+        let others =
+            Vec::from_iter(others.iter().map(|(node, _)| format!("; node {node} has no space either")))
+                .concat();
+        Err(HandoverError::Blocked(format!(
+            "{first}{others}; you can also add a node, or set `record_place` to object storage"
+        )))
     }
 
     /// Checks for data that exists only on this node, and that a copy of its tables lacks.
@@ -247,8 +262,4 @@ impl InferenceLogInner {
             .await
             .map(drop)
     }
-}
-
-fn has_tables(folder: &Path) -> bool {
-    fs::read_dir(folder).is_ok_and(|entries| entries.flatten().any(|entry| entry.path().is_dir()))
 }

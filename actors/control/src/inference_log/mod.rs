@@ -11,6 +11,7 @@ pub mod batch_entries;
 pub mod batch_logs;
 mod cases;
 mod copies;
+mod copy_space;
 mod copy_stamps;
 mod disk_mark;
 pub(crate) mod drift;

@@ -113,6 +113,8 @@ pub(super) struct InferenceLogInner {
     pub(super) upkeep: Arc<Upkeep>,
     /// The nodes whose copies were taken for a handover, each with the time of that.
     pub(super) custody: parking_lot::Mutex<BTreeMap<NodeId, Instant>>,
+    /// The number of spare copies with tables that were deleted since the start.
+    pub(super) deleted_copies: AtomicU64,
     /// The earliest time that the next stamp may have.
     pub(super) stamped_micros: AtomicU64,
     /// Whether this node has begun its handover, and takes no further rows.
@@ -200,6 +202,7 @@ impl InferenceLog {
             copying: Mutex::default(),
             upkeep,
             custody: parking_lot::Mutex::default(),
+            deleted_copies: AtomicU64::default(),
             stamped_micros: AtomicU64::default(),
             is_sealed: AtomicBool::default(),
             fetching: Mutex::default(),
@@ -228,6 +231,8 @@ impl InferenceLog {
         tasks.supervise("batch logs", move || Arc::clone(&batches).follow_batches());
         let restarted = Arc::clone(&record);
         tasks.supervise("handover", move || Arc::clone(&restarted).withdraw_handovers());
+        let watching = Arc::clone(&record);
+        tasks.supervise("free space", move || Arc::clone(&watching).watch_free_space());
         drift::start(&record, reports, &tasks);
         Ok(Self { record, tasks: Arc::new(tasks) })
     }
@@ -347,18 +352,19 @@ impl InferenceLogInner {
         if missing > 0 {
             notes.push(format!("{missing} predictions could not be recorded since their nodes started"));
         }
-        let tables = |name: &str| copied.places.iter().map(|place| table(place, name)).collect::<Vec<_>>();
         let is_copied = |model: &String| named.as_ref().is_none_or(|named| named.contains(model));
         let tables = TablePaths {
-            predictions: models.iter().map(|model| (model.clone(), tables(model))).collect(),
+            predictions: models.iter().map(|model| (model.clone(), copied.tables(model))).collect(),
             elsewhere: copied.models.intersection(&models).filter(|it| !is_copied(it)).cloned().collect(),
             named: named.clone(),
-            rewards: tables(REWARDS),
-            shadows: tables(SHADOWS),
+            rewards: copied.tables(REWARDS),
+            shadows: copied.tables(SHADOWS),
             is_limited: !sees_all,
             events,
         };
         notes.extend(self.note_on_losses(&models_in(&sql, tables.predictions.keys()), &ALL_TIME));
+        let reply = call_worker(&LogWork::Query { sql, tables, format, out, may_quote, keeps_nan }).await;
+        notes.extend(self.note_on_deleted_copies(&copied));
         // A table may seem not to exist because its rows are missing.
         let with_notes = |error| match error {
             InferenceLogError::NothingRecorded(_) if !notes.is_empty() => {
@@ -369,14 +375,10 @@ impl InferenceLogInner {
             }
             other => other,
         };
-        let (rows, columns) =
-            match call_worker(&LogWork::Query { sql, tables, format, out, may_quote, keeps_nan })
-                .await
-                .map_err(with_notes)?
-            {
-                LogWorkReply::Done { rows, columns } => (rows, columns),
-                _ => (0, Vec::new()),
-            };
+        let (rows, columns) = match reply.map_err(with_notes)? {
+            LogWorkReply::Done { rows, columns } => (rows, columns),
+            _ => (0, Vec::new()),
+        };
         Ok(QueryInfo { rows, columns, notes })
     }
 
@@ -390,22 +392,8 @@ impl InferenceLogInner {
         self.journal.dropped()
     }
 
-    /// Returns the paths of a model's tables on all nodes, and adds notes about the rows that they lack.
-    pub(super) async fn tables_of(&self, model: &str, notes: &mut Vec<String>) -> Vec<String> {
-        self.places(&TableChoice::only([model]), notes)
-            .await
-            .iter()
-            .map(|place| table(place, model))
-            .collect()
-    }
-
-    /// Like [`Self::tables_of`], for the folders that hold the tables. Only the chosen ones are up to date.
-    pub(super) async fn places(&self, choice: &TableChoice, notes: &mut Vec<String>) -> Vec<String> {
-        self.bring_up_to_date(choice, notes).await.places
-    }
-
     /// Writes this node's journal, and copies the chosen tables of the others. This node's place comes first.
-    async fn bring_up_to_date(&self, choice: &TableChoice, notes: &mut Vec<String>) -> Copied {
+    pub(super) async fn bring_up_to_date(&self, choice: &TableChoice, notes: &mut Vec<String>) -> Copied {
         if let Err(error) = self.write().await {
             notes.push(format!("the newest predictions of this node are missing: {error}"));
         }

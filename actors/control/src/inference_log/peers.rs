@@ -89,9 +89,19 @@ impl PeerRecord for PeerRecordService {
         &self,
         request: Request<TakeOverRequest>,
     ) -> Result<Response<TakeOverResponse>, Status> {
-        match self.record()?.take_over(NodeId::new(request.into_inner().node_id)).await {
+        let record = self.record()?;
+        let leaving = NodeId::new(request.into_inner().node_id);
+        let mut outcome = record.take_over(leaving).await;
+        if matches!(outcome, Err(CopyError::DiskFull(_))) {
+            record.drop_copies().await?;
+            outcome = record.take_over(leaving).await;
+        }
+        match outcome {
             Ok(()) => Ok(Response::new(TakeOverResponse {})),
-            Err(CopyError::DiskFull(full)) => Err(Status::resource_exhausted(full.to_string())),
+            Err(CopyError::DiskFull(full)) => {
+                record.custody.lock().remove(&leaving);
+                Err(Status::resource_exhausted(full.to_string()))
+            }
             Err(CopyError::Failed(why)) => Err(Status::unavailable(why)),
         }
     }

@@ -10,7 +10,7 @@ use starling_statistics::quality::{QualityQuery, QualityReport};
 
 use super::losses::micros;
 use super::names;
-use super::node_log::{InferenceLog, InferenceLogError, captures, hash_key, table, work};
+use super::node_log::{InferenceLog, InferenceLogError, captures, hash_key, work};
 use super::table_choice::TableChoice;
 use super::worker_protocol::{LogWork, SHADOWS};
 use crate::remotes::through_node::RemoteAccess;
@@ -99,9 +99,9 @@ impl InferenceLog {
     /// are a [`InferenceLogError::Mistake`].
     pub async fn quality(&self, request: QualityRequest) -> Result<QualityReport, InferenceLogError> {
         let (record, mut notes) = (&self.record, Vec::new());
-        let places = record.places(&TableChoice::for_quality_of(&request.model), &mut notes).await;
-        let tables = |name: &str| places.iter().map(|place| table(place, name)).collect();
-        let (predictions, shadows) = (tables(&request.model), tables(SHADOWS));
+        let copied = record.bring_up_to_date(&TableChoice::for_quality_of(&request.model), &mut notes).await;
+        let predictions = copied.tables(&request.model);
+        let shadows = copied.tables(SHADOWS);
         let state = record.consensus.applied().state;
         let capture = captures(&state).find(|(model, _)| *model == request.model);
         let (hashed, dropped) = capture.map(|(_, capture)| (capture.hash, capture.drop)).unwrap_or_default();
@@ -127,6 +127,7 @@ impl InferenceLog {
             Ok(_) => serde_json::from_slice(&tokio::fs::read(file.path()).await?)
                 .map_err(|error| InferenceLogError::Failed(error.to_string()))?,
         };
+        notes.extend(record.note_on_deleted_copies(&copied));
         report.is_incomplete = !notes.is_empty();
         report.notes.extend(notes.into_iter().chain(lost));
         Ok(report)

@@ -11,12 +11,13 @@ use starling_domain::NodeId;
 use starling_proto::peer::peer_record_client::PeerRecordClient;
 use starling_proto::peer::record_files_response::File;
 use starling_proto::peer::{FetchRecordFileRequest, RecordFilesRequest, RecordFilesResponse};
-use starling_raft::artifacts::{DiskFull, check_space};
+use starling_raft::artifacts::DiskFull;
 use starling_raft::peers::{PeerChannel, Peers};
 use tokio::io::AsyncWriteExt;
 use tonic::{Code, Status};
 
 use super::backgrounds::BACKGROUNDS;
+use super::copy_space;
 use super::copy_stamps::TableStamps;
 use super::table_choice::{TableChoice, is_of_model, table_of};
 use crate::peer_health::while_healthy;
@@ -84,7 +85,8 @@ pub(super) async fn fetch_tables(
     kept: &[&str],
 ) -> Result<RecordFilesResponse, CopyError> {
     let copy_of = if holder == node { 0 } else { node.get() };
-    let mut source = Source { client: client(peers, holder)?, copy_of };
+    let is_own = node == peers.identity().node_id;
+    let mut source = Source { client: client(peers, holder)?, copy_of, is_own };
     let transfer = async {
         for _ in 0..TRIES_MAX {
             let listing = source.list(choice).await?;
@@ -106,8 +108,10 @@ pub(super) async fn fetch_background(
     sha256: &str,
     folder: &Path,
 ) -> Result<(), String> {
-    let (mut source, path) =
-        (Source { client: client(peers, node)?, copy_of: 0 }, format!("{BACKGROUNDS}/{sha256}"));
+    let (mut source, path) = (
+        Source { client: client(peers, node)?, copy_of: 0, is_own: false },
+        format!("{BACKGROUNDS}/{sha256}"),
+    );
     let fetched = while_healthy(peers, node, Box::pin(source.fetch(&path, folder))).await?;
     fetched.map(drop).map_err(|error| error.to_string())
 }
@@ -115,6 +119,8 @@ pub(super) async fn fetch_background(
 struct Source {
     client: PeerRecordClient<PeerChannel>,
     copy_of: u64,
+    /// Whether this node takes back its own tables.
+    is_own: bool,
 }
 
 impl Source {
@@ -140,16 +146,23 @@ impl Source {
     ) -> Result<bool, CopyError> {
         let mut known = listed(folder, choice)?;
         let boot = listing.stamp.unwrap_or_default().boot;
+        let mut wanted = Vec::new();
         for File { path, size_bytes } in in_order(&listing.files) {
             let is_known = known.remove(path).is_some_and(|bytes| bytes == *size_bytes);
             let is_unchanged = is_data(path)
                 || matches!((existing, table_of(path)), (Existing::Earlier(stamps), Some(table))
                     if stamps.of(table).boot == boot && !path.ends_with(LAST_CHECKPOINT));
-            if is_known && is_unchanged {
-                continue;
+            if !(is_known && is_unchanged) {
+                // A file that replaces one of its size needs no space.
+                wanted.push((path, if is_known { 0 } else { *size_bytes }));
             }
-            fs::create_dir_all(folder)?;
-            check_space(folder, *size_bytes)??;
+        }
+        let mut lacking_bytes = wanted.iter().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add);
+        for (path, bytes) in wanted {
+            if lacking_bytes > 0 {
+                copy_space::check_transfer(folder, lacking_bytes, self.is_own)??;
+            }
+            lacking_bytes = lacking_bytes.saturating_sub(bytes);
             if !self.fetch(path, folder).await? {
                 return Ok(false);
             }

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::copies::mark_tables_changed;
 use super::journal;
-use super::node_log::{InferenceLogError, InferenceLogInner, captures, table, work};
+use super::node_log::{InferenceLogError, InferenceLogInner, captures, work};
 use super::stores::Cutoffs;
 use super::table_choice::TableChoice;
 use super::worker_protocol::{ExpiredRows, LogWork, OutcomeRetention, REWARDS, labels_table};
@@ -198,13 +198,11 @@ impl InferenceLogInner {
         }
         let mut notes = Vec::new();
         let choice = TableChoice::only(retained.iter().map(|(model, _)| *model));
-        let places = self.places(&choice, &mut notes).await;
+        let copied = self.bring_up_to_date(&choice, &mut notes).await;
         if let Some(note) = notes.first() {
             tracing::warn!(note, "feedback and labels whose predictions cannot be found are kept for now");
         }
-        let log = |(model, before): (&String, i64)| {
-            (model.clone(), (places.iter().map(|place| table(place, model)).collect(), before))
-        };
+        let log = |(model, before): (&String, i64)| (model.clone(), (copied.tables(model), before));
         let settled =
             now.as_unix_micros().saturating_sub(starling_timing::as_micros(shortened(LOGGED_WITHIN)));
         OutcomeRetention {

@@ -1,0 +1,46 @@
+//! Makes the copies of other nodes' tables give way to this node's own data.
+//!
+//! The journal stops when only the disk's reserve is free. A copy must leave twice the reserve, and is deleted below 1.5
+//! times the reserve. The gap keeps it from being made and deleted in turn.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use starling_raft::artifacts::{DiskFull, check_space, reserve_of};
+
+use super::copies::Copied;
+use super::node_log::InferenceLogInner;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Checks the space for the rest of a transfer. The folder need not exist yet.
+pub(super) fn check_transfer(folder: &Path, bytes: u64, is_own: bool) -> io::Result<Result<(), DiskFull>> {
+    let folder = folder.ancestors().find(|folder| folder.exists()).unwrap_or(folder);
+    check_space(folder, bytes.saturating_add(if is_own { 0 } else { reserve_of(folder) }))
+}
+
+impl InferenceLogInner {
+    /// Runs until the node stops.
+    pub(super) async fn watch_free_space(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let state = self.consensus.applied().state;
+            // From now on the stamp protects the copy, and only until its node starts again.
+            self.custody.lock().retain(|node, _| state.members.handovers.stamp(*node).is_none());
+            let is_short = matches!(check_space(&self.folder, reserve_of(&self.folder) / 2), Ok(Err(_)));
+            if is_short && let Err(error) = self.drop_copies().await {
+                tracing::warn!(%error, "the disk is nearly full, and spare copies of the inference log cannot be deleted");
+            }
+        }
+    }
+
+    /// Call it after the tables were read, because a deleted copy reads as an empty one.
+    pub(super) fn note_on_deleted_copies(&self, copied: &Copied) -> Option<String> {
+        (self.deleted_copies.load(Ordering::SeqCst) != copied.deleted_before).then(|| {
+            "rows of other nodes may be missing, because their copies were deleted meanwhile, for lack of disk space or by `forget`; try again, or ask another node".to_owned()
+        })
+    }
+}
