@@ -86,7 +86,7 @@ pub(super) fn settle(own: &Incarnation, others: impl IntoIterator<Item = Incarna
         let same_process = other.generation == own.generation && other.gossip_address == own.gossip_address;
         if other.node_uuid == own.node_uuid && other.generation >= own.generation && !same_process {
             duplicate_node = Some(format!(
-                "another process at {} runs as node {} from a copy of this node's data directory; keep one of the two, and start the other with an empty data directory",
+                "another process at {} runs as node {} from a copy of this node's data directory; keep one of the two, and start the other with an empty data directory; this disk may have logged rows that the other lacks",
                 other.gossip_address, own.node_id
             ));
         }

@@ -14,6 +14,7 @@ mod copies;
 mod copy_space;
 mod copy_stamps;
 mod disk_mark;
+mod divergence;
 pub(crate) mod drift;
 pub mod drift_reference;
 pub mod drift_words;

@@ -19,6 +19,7 @@ use super::copy_stamps::{
     Stamps, TableStamps, stamp_from_wire, stamp_to_wire, stamps_from_wire, stamps_to_wire,
 };
 use super::disk_mark::OWNER;
+use super::divergence::{diverged_tables, has_diverged};
 use super::node_log::InferenceLogInner;
 use super::table_choice::TableChoice;
 use super::table_writer::WriterState;
@@ -122,7 +123,7 @@ impl InferenceLogInner {
         self.report_older_disk().await;
     }
 
-    /// Replaces those of this node's tables that are newer in the holder's copy.
+    /// Replaces those of this node's tables that the holder's copy continues.
     async fn take_back(
         &self,
         holder: NodeId,
@@ -136,8 +137,15 @@ impl InferenceLogInner {
         let (incoming, listing) =
             self.fetch_aside(holder, self.consensus.node_id(), &tables, &choice).await?;
         let fetched = TableStamps::of_listing(&listing).unwrap_or_default().part(&choice);
-        replace_tables(&tables, &incoming, &choice, |table| fetched.of(table) > own.of(table))?;
-        own.merge(&fetched);
+        let diverged = diverged_tables(&tables, &incoming, &choice)?;
+        replace_tables(&tables, &incoming, &choice, |table| {
+            fetched.of(table) > own.of(table) && !diverged.contains(table)
+        })?;
+        if diverged.is_empty() {
+            own.merge(&fetched);
+        } else {
+            tracing::warn!(%holder, tables = ?diverged, "the copy of these tables lacks rows of this disk, so this node keeps its own");
+        }
         Ok(())
     }
 
@@ -209,7 +217,14 @@ impl InferenceLogInner {
         if known.is_none() {
             self.drop_marks_of_removed_nodes()?;
         }
-        let copies = stamps_to_wire(&Stamps::from_iter(self.stamps_of(node).map(|stamps| (node, stamps))));
+        // The holder decides this, because the state of a starting node may be old.
+        let state = self.consensus.applied().state;
+        let now = WallTime::from_unix_micros(starling_timing::unix_micros());
+        let mut losses = state.members.handovers.losses().filter(|loss| loss.node_id == node);
+        let offered = self
+            .stamps_of(node)
+            .filter(|copy| !losses.any(|loss| has_diverged(change, copy.newest(), loss, now)));
+        let copies = stamps_to_wire(&Stamps::from_iter(offered.map(|stamps| (node, stamps))));
         Ok(NoteChangeResponse { known: known.map(stamp_to_wire), copies })
     }
 
