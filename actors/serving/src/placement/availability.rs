@@ -71,7 +71,7 @@ impl TrafficChange {
 }
 
 /// The weight that a version has once a prepared split is in force.
-fn coming_weight(route: &Route, ordinal: Ordinal) -> u32 {
+pub fn coming_weight(route: &Route, ordinal: Ordinal) -> u32 {
     match route.fence.as_ref().and_then(|fence| fence.prepared.as_ref()) {
         Some(next) => {
             next.weights.iter().find(|(named, _)| *named == ordinal).map_or(0, |(_, weight)| weight.get())

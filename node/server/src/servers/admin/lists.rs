@@ -69,6 +69,9 @@ pub(super) async fn models(
     let running = node.running()?;
     let applied = state(running, request.stale, caller.timeout).await?;
     let models = selected(&applied.state, &request.model, &caller.models)?;
+    // Only for a single model, because it asks all nodes.
+    let named = applied.state.models.get(&request.model).map(|model| &**model);
+    let unfit = rollback::unfit_targets(running, &applied.state, named.as_slice()).await;
     let targets =
         Vec::from_iter(models.iter().filter_map(|model| rollback::target_id(&applied.state, model)));
     let (reports, live) =
@@ -80,7 +83,7 @@ pub(super) async fn models(
     let models = models
         .into_iter()
         .map(|model| ModelWire {
-            rollback: rollback::describe(&outlook, model),
+            rollback: rollback::describe(&outlook, model, &unfit),
             name: model.name.to_string(),
             replicas: model.replicas,
             idle_ms: model.idle_millis,

@@ -269,7 +269,8 @@ impl AdminService {
 
     async fn set_route(&self, caller: Caller, request: SetRouteRequest) -> Result<WriteResponse> {
         let (force, allows_unavailable) = (request.force, request.allow_unavailable);
-        let write = writes::AdminWrite { allows_unavailable, ..writes::set_route(request)? };
+        let write =
+            writes::AdminWrite { allows_unavailable, ignores_callers: force, ..writes::set_route(request)? };
         self.write_route(caller, write, force).await
     }
 

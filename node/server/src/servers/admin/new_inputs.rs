@@ -67,10 +67,17 @@ impl<'a> CallerChanges<'a> {
 
     /// Describes the recent requests that the version could not answer; `None` if there were none.
     pub(super) fn obstacle(&self, recent: &ClusterFieldCounts) -> Option<String> {
-        let (label, all) = (&self.version.label, recent.drawn.requests);
+        self.obstacle_above(0, recent)
+    }
+
+    /// The same, but `None` unless they were more than this share of all.
+    pub(super) fn obstacle_above(&self, percent: u64, recent: &ClusterFieldCounts) -> Option<String> {
+        let label = &self.version.label;
+        let all = recent.drawn.requests;
+        let tolerated = all * percent / 100;
         let lacking = self.sent.iter().chain(&self.keys).map(|name| (name, recent.drawn_without(name)));
         let lacking: Vec<String> = lacking
-            .filter(|(_, count)| *count > 0)
+            .filter(|(_, count)| *count > tolerated)
             .map(|(name, count)| format!("{count} of {all} requests lacked '{name}'"))
             .collect();
         if !lacking.is_empty() {
@@ -81,7 +88,7 @@ impl<'a> CallerChanges<'a> {
         }
         let matrix = self.reordered?;
         let count = recent.drawn_with(matrix);
-        (count > 0).then(|| {
+        (count > tolerated).then(|| {
             format!(
                 "version '{label}' has other columns in the matrix '{matrix}', which {count} of {all} requests in {WINDOW_TEXT} sent in place of the named columns"
             )

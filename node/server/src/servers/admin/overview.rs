@@ -98,7 +98,7 @@ async fn survey(
     }
     let known = reports.as_ref().ok().map(|reports| reports.as_slice());
     let heard = known.unwrap_or_default();
-    findings.extend(lost_targets(running, &state, heard, (models, only)));
+    findings.extend(lost_targets(running, &state, heard, (models, only)).await);
     findings.extend(broken_links(running));
     if let Err(error) = &reports {
         let (why, command) = (format!("no data: {error}"), "starling cluster status".to_owned());
@@ -148,15 +148,17 @@ fn without_quorum(
     Survey { state, problems, totals, has_quorum: false }
 }
 
-fn lost_targets(
+async fn lost_targets(
     running: &RunningNode,
     state: &State,
     reports: &[NodeReport],
     wanted: Wanted<'_>,
 ) -> Vec<Problem> {
+    let models = wanted_models(state, wanted);
+    let unfit = rollback::unfit_targets(running, state, &models).await;
     let (live, view) = (rollback::live_nodes(running), running.inference.readiness_view());
     let outlook = Outlook::new(state, &live, &view).with_reports(reports);
-    wanted_models(state, wanted).into_iter().filter_map(|model| rollback::finding(&outlook, model)).collect()
+    models.into_iter().filter_map(|model| rollback::finding(&outlook, model, &unfit)).collect()
 }
 
 fn broken_links(running: &RunningNode) -> Vec<Problem> {

@@ -60,8 +60,12 @@ pub(super) async fn remove(
         if state.members.was_removed(member) {
             let command = Command::Member(MemberCommand::Remove { node_id: member });
             return Ok(answer(
-                &submit(&node, &caller, AdminWrite { request_id, command, allows_unavailable: false })
-                    .await?,
+                &submit(
+                    &node,
+                    &caller,
+                    AdminWrite { request_id, command, allows_unavailable: false, ignores_callers: false },
+                )
+                .await?,
             ));
         }
         check_removal(&state, member).map_err(refuse)?;
@@ -137,7 +141,12 @@ async fn carry_out(
     Ok(WriteResponse {
         notice,
         ..answer(
-            &submit(&node, &caller, AdminWrite { request_id, command, allows_unavailable: false }).await?,
+            &submit(
+                &node,
+                &caller,
+                AdminWrite { request_id, command, allows_unavailable: false, ignores_callers: false },
+            )
+            .await?,
         )
     })
 }

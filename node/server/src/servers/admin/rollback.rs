@@ -1,19 +1,31 @@
 //! Answers whether a model can be rolled back right now.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures::future::join_all;
 use starling_api::rollback::{IN_PLACE, LOADABLE, LOADED, LOST};
 use starling_control::alerts::{self, ObjectRef, Problem};
-use starling_domain::{Model, NodeId, State};
+use starling_domain::{Model, NodeId, Ordinal, State};
 use starling_proto::admin::Rollback;
 use starling_proto::peer::NodeReport;
 use starling_serving::placement::availability::{Availability, Outlook, TrafficChange};
+use starling_serving::request_schema::RequestSchema;
 use starling_serving::routing::routing_table::VersionId;
 
+use super::new_inputs::CallerChanges;
+use super::{recent_fields, signature_compatibility};
 use crate::servers::node::RunningNode;
 
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
+const COUNTS_TIMEOUT: Duration = Duration::from_secs(1);
+/// A few stray requests must not block a rollback.
+const UNFIT_PERCENT_MAX: u64 = 1;
+/// Most models about whose requests one call asks all nodes.
+const MODELS_ASKED_MAX: usize = 16;
+
+/// The result of [`unfit_callers`] for the rollback targets, by the id of the model.
+pub(super) type UnfitTargets = BTreeMap<u64, String>;
 
 /// The nodes whose versions count. A stopping node is about to lose its own.
 pub(super) fn live_nodes(running: &RunningNode) -> BTreeSet<NodeId> {
@@ -42,12 +54,57 @@ pub(super) fn target_id(state: &State, model: &Model) -> Option<VersionId> {
     Some(VersionId { model_id: model.id, ordinal: state.rollback_target(model)?.ordinal })
 }
 
+/// `None` unless the version is older than the heaviest one, has no weight, and needs other requests.
+fn changes_for<'a>(state: &State, model: &'a Model, ordinal: Ordinal) -> Option<CallerChanges<'a>> {
+    let route = state.routes.get(model.name.as_str())?;
+    let live = signature_compatibility::live(model, route)?;
+    let target = model.versions.get(&ordinal)?;
+    if ordinal >= live.ordinal || route.weight_of(ordinal) > 0 || target.signature == live.signature {
+        return None;
+    }
+    let changes = CallerChanges::between(&RequestSchema::of(state, model, None), live, target);
+    (!changes.is_empty()).then_some(changes)
+}
+
+/// Describes the recent requests that would fail after a return to this version. Missing counts refuse nothing.
+pub(super) async fn unfit_callers(
+    running: &RunningNode,
+    state: &State,
+    model: &Model,
+    ordinal: Ordinal,
+) -> Option<String> {
+    let changes = changes_for(state, model, ordinal)?;
+    let recent = recent_fields::gather(running, model.name.as_str(), COUNTS_TIMEOUT).await.ok()?;
+    changes.obstacle_above(UNFIT_PERCENT_MAX, &recent)
+}
+
+pub(super) async fn unfit_targets(running: &RunningNode, state: &State, models: &[&Model]) -> UnfitTargets {
+    let mut checks = Vec::new();
+    for &model in models {
+        if checks.len() < MODELS_ASKED_MAX
+            && let Some(target) = target_id(state, model)
+            && changes_for(state, model, target.ordinal).is_some()
+        {
+            checks.push(async move {
+                Some((model.id, unfit_callers(running, state, model, target.ordinal).await?))
+            });
+        }
+    }
+    join_all(checks).await.into_iter().flatten().collect()
+}
+
 /// `None` if the model has no earlier version to return to.
-pub(super) fn describe(outlook: &Outlook<'_>, model: &Model) -> Option<Rollback> {
+pub(super) fn describe(outlook: &Outlook<'_>, model: &Model, unfit: &UnfitTargets) -> Option<Rollback> {
     let target = outlook.state.rollback_target(model)?;
     let label = model.versions.get(&target.ordinal)?.label.to_string();
     let freed = TrafficChange::to(outlook.state, model, target.ordinal).freed;
-    let (availability, reason) = match outlook.availability(model, target.ordinal, &freed) {
+    let availability = match unfit.get(&model.id) {
+        Some(counts) => Availability::Lost(format!(
+            "{counts}; if you no longer need the version, deleting it ends this finding"
+        )),
+        None => outlook.availability(model, target.ordinal, &freed),
+    };
+    let (availability, reason) = match availability {
         Availability::Loaded => (LOADED, String::new()),
         Availability::Loadable => (LOADABLE, String::new()),
         Availability::InPlace => (IN_PLACE, String::new()),
@@ -63,8 +120,9 @@ pub(super) fn describe(outlook: &Outlook<'_>, model: &Model) -> Option<Rollback>
 }
 
 /// The finding for a model whose rollback would be refused.
-pub(super) fn finding(outlook: &Outlook<'_>, model: &Model) -> Option<Problem> {
-    let Rollback { version, reason, .. } = describe(outlook, model).filter(|it| it.availability == LOST)?;
+pub(super) fn finding(outlook: &Outlook<'_>, model: &Model, unfit: &UnfitTargets) -> Option<Problem> {
+    let Rollback { version, reason, .. } =
+        describe(outlook, model, unfit).filter(|it| it.availability == LOST)?;
     let name = &model.name;
     let why = format!("a rollback to {version} would be refused: {reason}");
     Some(Problem::new(

@@ -193,7 +193,7 @@ pub(super) fn joined(notice: String, warning: Option<String>) -> String {
 }
 
 /// Returns the version with the largest weight.
-fn live<'a>(model: &'a Model, route: &Route) -> Option<&'a Version> {
+pub(super) fn live<'a>(model: &'a Model, route: &Route) -> Option<&'a Version> {
     let (heaviest, _) = route.weights.iter().max_by_key(|(_, weight)| *weight)?;
     model.versions.get(heaviest).map(|version| &**version)
 }

@@ -7,17 +7,17 @@ use std::time::Duration;
 
 use starling_domain::models::Phase;
 use starling_domain::{
-    Accepted, Command, Epoch, Model, ModelCommand, ModelName, NodeId, Ordinal, Rejection, RouteCommand,
-    State, VersionRef,
+    Accepted, Command, Epoch, Model, ModelCommand, ModelName, NodeId, Ordinal, Rejection, RolloutCommand,
+    RouteCommand, State, VersionRef,
 };
-use starling_serving::placement::availability::{Availability, Outlook, TrafficChange};
+use starling_serving::placement::availability::{Availability, Outlook, TrafficChange, coming_weight};
 use starling_serving::placement::readiness_view::ReadinessView;
 use starling_serving::routing::routing_table::VersionId;
 use tokio::time::Instant;
 use tonic::Status;
 
 use super::Caller;
-use super::rollback::{live_nodes, reports_on};
+use super::rollback::{live_nodes, reports_on, unfit_callers};
 use super::writes::{AdminWrite, submit};
 use crate::servers::Node;
 use crate::servers::node::RunningNode;
@@ -44,6 +44,9 @@ pub(super) async fn propose(
     }
     while let Some((model, ordinal)) = retired_in_the_way(&state, &write.command) {
         state = recall(node, caller, model, ordinal).await?;
+    }
+    if !write.allows_unavailable && !write.ignores_callers {
+        check_callers(running, caller, &state, &write.command).await?;
     }
     let (first, deadline) = (Arc::clone(&state), Instant::now() + node.settings.load_timeout);
     // The guards keep the versions loaded until the command is committed.
@@ -112,6 +115,31 @@ pub(super) async fn propose(
         return outcome
             .map_err(|_| Status::internal("the call has failed inside; see the log of this node"))?;
     }
+}
+
+/// Refuses to give weight back to a version that could not answer the recent requests.
+async fn check_callers(
+    running: &RunningNode,
+    caller: &Caller,
+    state: &State,
+    command: &Command,
+) -> Result<(), Status> {
+    // These have a stricter check of their own.
+    if matches!(command, Command::Rollout(RolloutCommand::Start { .. } | RolloutCommand::SetArms { .. })) {
+        return Ok(());
+    }
+    let (Some((model, change)), Ok(after)) = (change_by(state, command), state.after(command)) else {
+        return Ok(());
+    };
+    caller.models.check(model.name.as_str())?;
+    for ordinal in change.gaining {
+        let gets_weight =
+            after.routes.get(model.name.as_str()).is_some_and(|route| coming_weight(route, ordinal) > 0);
+        if gets_weight && let Some(counts) = unfit_callers(running, state, &model, ordinal).await {
+            return Err(refusal(&model, ordinal, &counts));
+        }
+    }
+    Ok(())
 }
 
 /// Moves the traffic to versions that fit only in the place of the live ones, and restores the weights if they fail.

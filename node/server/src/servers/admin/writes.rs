@@ -29,11 +29,13 @@ pub(super) struct AdminWrite {
     pub(super) command: Command,
     /// Whether traffic may move to a version that cannot answer.
     pub(super) allows_unavailable: bool,
+    /// Whether traffic may return to a version that lacks inputs in the recent requests.
+    pub(super) ignores_callers: bool,
 }
 
 impl AdminWrite {
     pub(super) fn new(id: &str, command: Command) -> Result<Self, Status> {
-        Ok(Self { request_id: request_id(id)?, command, allows_unavailable: false })
+        Ok(Self { request_id: request_id(id)?, command, allows_unavailable: false, ignores_callers: false })
     }
 }
 
@@ -228,7 +230,12 @@ mod tests {
         });
         assert_eq!(
             write,
-            AdminWrite { request_id: ID.parse().unwrap(), command: expected, allows_unavailable: false }
+            AdminWrite {
+                request_id: ID.parse().unwrap(),
+                command: expected,
+                allows_unavailable: false,
+                ignores_callers: false
+            }
         );
     }
 
