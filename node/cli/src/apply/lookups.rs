@@ -65,6 +65,7 @@ pub struct Release<'a> {
 }
 
 /// Writes the final bindings. A binding that a version with traffic takes stays, if the manifests replace that version.
+/// So does one that only the rollback target takes.
 pub async fn rebind(
     server: &str,
     client: &mut AdminClient<Channel>,
@@ -72,14 +73,12 @@ pub async fn rebind(
     release: &Release<'_>,
 ) -> Result<(), CliError> {
     let model = declared.key.name.as_str();
-    let route = if dropped.is_empty() {
-        None
-    } else {
-        current_model(client, model).await?.and_then(|model| model.route)
-    };
-    let serving = route.as_ref().map(serving_versions).unwrap_or_default();
+    let current =
+        if dropped.is_empty() { None } else { current_model(client, model).await? }.unwrap_or_default();
+    let serving = current.route.as_ref().map(serving_versions).unwrap_or_default();
+    let target = current.rollback.as_ref().map(|rollback| rollback.version.as_str());
     let mut schemas = BTreeMap::new();
-    for version in serving.iter().chain(&release.versions).filter(|_| !serving.is_empty()) {
+    for version in serving.iter().chain(&release.versions).chain(&target).filter(|_| !serving.is_empty()) {
         let request = RequestSchemaRequest { model: model.to_owned(), version: (*version).to_owned() };
         // A version that is not ready has no schema.
         if let Ok(schema) = client.request_schema(request).await {
@@ -93,6 +92,12 @@ pub async fn rebind(
         let users = Vec::from_iter(serving.iter().copied().filter(|version| takes(version) != Some(false)))
             .join(", ");
         if users.is_empty() {
+            if let Some(target) = target
+                && takes(target) != Some(false)
+            {
+                kept.insert(input.clone(), binding.clone());
+                warnings.push(format!("warning: inputs {model}: '{input}' is an input of {target}, so its binding stays for a rollback; apply the manifest again when that version is deleted or no longer the rollback target"));
+            }
             continue;
         }
         let outcome =

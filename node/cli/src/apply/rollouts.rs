@@ -88,7 +88,9 @@ fn has_plan(known: &Rollout, plan: RolloutSpec) -> bool {
 /// Starts each rollout as soon as its versions are ready.
 pub async fn apply(server: &str, manifests: &[RolloutManifest], timeout: Duration) -> Result<(), CliError> {
     for manifest in manifests {
-        wait_for_versions(server, manifest, timeout).await?;
+        if known(&mut rollouts(server).await?, manifest.name.as_str()).await?.is_none() {
+            wait_for_versions(server, manifest, timeout).await?;
+        }
         start(server, manifest, false).await?;
     }
     Ok(())

@@ -48,8 +48,9 @@ pub(super) fn resolved_by(
     let spec = spec.ok_or_else(|| Status::invalid_argument("a rollout needs a plan"))?;
     let spec = spec_from_wire(spec).map_err(Status::invalid_argument)?;
     let (name, spec) = with_versions(state, name, &spec, again)?;
-    plan_checks::check(state, &name, &spec)?;
+    // The log compares the plan of a known rollout, whose versions may be deleted by now.
     if known_run(state, &name, again).is_none() {
+        plan_checks::check(state, &name, &spec)?;
         plan_checks::check_new(state, &name, &spec)?;
     }
     Ok((name, spec))
