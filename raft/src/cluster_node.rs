@@ -40,9 +40,10 @@ use crate::gossip::Gossip;
 use crate::health::monitor::HealthMonitor;
 use crate::log::checkpoints::Checkpoints;
 use crate::log::log_store::{LogStore, LogStoreOptions};
+use crate::membership::{LoggedRows, removal};
 use crate::peers::Peers;
 use crate::peers::tls::PeerTls;
-use starling_domain::{Addresses, Command, FeatureLevel, MemberCommand, Principal, Rejection, RequestId};
+use starling_domain::{Addresses, FeatureLevel, Principal, Rejection, RequestId};
 
 pub use self::data_dir::{DataDirLock, lock as lock_data_dir, make as make_data_dir};
 pub use self::events::EventReader;
@@ -315,7 +316,8 @@ impl ClusterNode {
         }
     }
 
-    /// Removes this node from the cluster for good, unless it has the last copy of some events.
+    /// Removes this node from the cluster for good, unless it has the last copy of some events. Its inference log must
+    /// have been handed over.
     pub async fn leave(&self, limit: Duration) -> Result<(), ProposeError> {
         let node_id = self.consensus.node_id();
         let LastCopy { events, .. } = self.last_copies().wait_for_copies(node_id, Duration::ZERO).await;
@@ -326,7 +328,7 @@ impl ClusterNode {
         }
         self.condition.is_leaving.store(true, Ordering::Relaxed);
         let (principal, request_id) = (Principal::node(node_id), RequestId::new(Uuid::now_v7()));
-        let remove = Command::Member(MemberCommand::Remove { node_id });
+        let remove = removal(&self.consensus.applied().state, node_id, LoggedRows::Kept);
         match self.consensus.propose(&principal, request_id, remove, limit).await {
             Ok(_) | Err(ProposeError::Rejected(Rejection::UnknownNode(_))) => Ok(()),
             Err(error) => Err(error),

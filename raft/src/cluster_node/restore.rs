@@ -27,6 +27,7 @@ use crate::log::history::{Gap, History, HistoryOptions, HistoryRecord, read_gaps
 use crate::log::log_store::{self, LogStoreOptions};
 use crate::log::snapshots::{Snapshot, SnapshotDir};
 use crate::membership::identity::{IDENTITY_FILE, IdentityStore};
+use crate::membership::{LoggedRows, removal};
 
 /// File in the data directory with the index of the last entry that webhooks were told about.
 pub const NOTIFIED_FILE: &str = "webhooks-told";
@@ -241,7 +242,9 @@ fn refound(
     joining: MemberCommand,
     wall_time: WallTime,
 ) -> Result<Founded, Rejection> {
-    let gone: Vec<NodeId> = state.members.iter().map(|member| member.node_id).collect();
+    // The old cluster may have logged rows after the backup.
+    let rows = LoggedRows::LostUntil(wall_time);
+    let removals = Vec::from_iter(state.members.iter().map(|member| removal(&state, member.node_id, rows)));
     let mut context = EntryContext {
         log_index: LogIndex::new(last.get() + 1),
         log_time: state.cluster.log_time,
@@ -254,9 +257,8 @@ fn refound(
     let founding = Event::Cluster(ClusterEvent::ClusterFounded { cluster_id });
     state.evolve(&context, &founding);
     let mut events = vec![HistoryRecord::new(&context, founding)];
-    let removals = gone.into_iter().map(|node_id| MemberCommand::Remove { node_id });
     let mut node_id = None;
-    for command in [joining].into_iter().chain(removals).map(Command::Member).chain(remembering) {
+    for command in [Command::Member(joining)].into_iter().chain(removals).chain(remembering) {
         context.log_index = LogIndex::new(context.log_index.get() + 1);
         context.request_id = RequestId::new(Uuid::now_v7());
         let (happened, outcome) = state.apply(&context, &command);

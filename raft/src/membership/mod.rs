@@ -56,18 +56,35 @@ pub fn is_non_voting(member: &Member) -> bool {
     member.labels.get(NON_VOTING_LABEL).is_some_and(|value| value == "true")
 }
 
-/// The command that removes a member whose inference log no other member is known to have.
-pub fn remove_lost(state: &State, peers: &Peers, node_id: NodeId) -> MemberCommand {
-    if state.cluster.feature_level < HANDOVER_SINCE {
-        return MemberCommand::Remove { node_id };
+/// The fate of a removed member's inference log.
+#[derive(Debug, Clone, Copy)]
+pub enum LoggedRows {
+    /// Other members, or object storage, have all rows.
+    Kept,
+    /// Rows that were logged before this time may be lost.
+    LostUntil(WallTime),
+}
+
+impl LoggedRows {
+    /// For a member whose rows no other member is known to have.
+    pub fn lost_with(state: &State, peers: &Peers, node_id: NodeId) -> Self {
+        let silent_since = || {
+            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+            WallTime::from_unix_micros(starling_timing::as_micros(now.saturating_sub(peers.absence(node_id))))
+        };
+        Self::LostUntil(state.members.handovers.stamp(node_id).map_or_else(silent_since, |stamp| stamp.at))
     }
-    let is_non_voting = state.members.get(node_id).is_some_and(|member| is_non_voting(member));
-    let silent_since = || {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        WallTime::from_unix_micros(starling_timing::as_micros(now.saturating_sub(peers.absence(node_id))))
-    };
-    let last_heard = state.members.handovers.stamp(node_id).map_or_else(silent_since, |stamp| stamp.at);
-    MemberCommand::RemoveLost { node_id, is_non_voting, last_heard }
+}
+
+/// The command that removes a member.
+pub fn removal(state: &State, node_id: NodeId, rows: LoggedRows) -> Command {
+    Command::Member(match rows {
+        LoggedRows::LostUntil(last_heard) if state.cluster.feature_level >= HANDOVER_SINCE => {
+            let is_non_voting = state.members.get(node_id).is_some_and(|member| is_non_voting(member));
+            MemberCommand::RemoveLost { node_id, is_non_voting, last_heard }
+        }
+        _ => MemberCommand::Remove { node_id },
+    })
 }
 
 #[derive(Debug, Clone)]
@@ -270,11 +287,11 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
             }
             VoterChange::TransferLeadership(node) => self.transfer(*node).await,
             VoterChange::Forget(node) => {
-                let command = match applied.state.members.handovers.stamp(*node) {
-                    Some(_) => MemberCommand::Remove { node_id: *node },
-                    None => remove_lost(&applied.state, &self.consensus.core().peers, *node),
+                let rows = match applied.state.members.handovers.stamp(*node) {
+                    Some(_) => LoggedRows::Kept,
+                    None => LoggedRows::lost_with(&applied.state, &self.consensus.core().peers, *node),
                 };
-                self.propose(Command::Member(command)).await
+                self.propose(removal(&applied.state, *node, rows)).await
             }
             VoterChange::RaiseFeatureLevel(level) => {
                 self.propose(Command::Cluster(ClusterCommand::RaiseFeatureLevel { level: *level })).await

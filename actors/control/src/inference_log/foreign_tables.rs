@@ -6,6 +6,7 @@ use std::{fs, io};
 
 use starling_domain::NodeId;
 use starling_domain::members::FOUNDER_NODE_ID;
+use uuid::Uuid;
 
 use super::copies::{read_stamps, write_stamps};
 use super::copy_stamps::TableStamps;
@@ -22,10 +23,18 @@ impl InferenceLogInner {
         let is_member = |node| node == self.consensus.node_id() || state.members.get(node).is_some();
         let of_founder = self.copy_of(FOUNDER_NODE_ID);
         if let Some(owner) = Mark::read(&of_founder.join(OWNER)).filter(|owner| owner.cluster != cluster) {
-            self.keep_as_copy(&of_founder, id_in_later_clusters(&owner), &read_stamps(&of_founder))?;
+            self.keep_as_copy(
+                &of_founder,
+                id_in_later_clusters(owner.cluster, owner.node),
+                &read_stamps(&of_founder),
+            )?;
         }
         let Some(owner) = Mark::read(&tables.join(OWNER)) else { return Ok(()) };
-        let node = if owner.cluster == cluster { owner.node } else { id_in_later_clusters(&owner) };
+        let node = if owner.cluster == cluster {
+            owner.node
+        } else {
+            id_in_later_clusters(owner.cluster, owner.node)
+        };
         if !is_member(node) {
             self.keep_as_copy(&tables, node, &TableStamps::of_all(owner.change))?;
         }
@@ -46,9 +55,6 @@ impl InferenceLogInner {
 }
 
 /// Of all ids, only the founder's is given again after a restore.
-fn id_in_later_clusters(owner: &Mark) -> NodeId {
-    match owner.node == FOUNDER_NODE_ID {
-        true => NodeId::new(owner.cluster.as_u64_pair().1 | 1 << 63),
-        false => owner.node,
-    }
+pub(super) fn id_in_later_clusters(cluster: Uuid, node: NodeId) -> NodeId {
+    if node == FOUNDER_NODE_ID { NodeId::new(cluster.as_u64_pair().1 | 1 << 63) } else { node }
 }

@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use starling_domain::handover::Loss;
-use starling_domain::{CopyStamp, LogIndex, NodeId};
+use starling_domain::{CopyStamp, LogIndex, NodeId, predecessors};
 
 use super::Capture;
 use super::copy_stamps::UNSTAMPED;
+use super::foreign_tables::id_in_later_clusters;
 use super::node_log::InferenceLogInner;
 use crate::resources::all_of;
 use crate::resources::document::spec_of;
@@ -51,7 +52,9 @@ impl InferenceLogInner {
         let gap = |loss: &Loss| match self.config.place.is_some() || loss.is_non_voting {
             true => gap_of_journal(loss, journal_lasts),
             false => {
-                let stamps = self.stamps_of(loss.node_id).unwrap_or_default();
+                let restored = predecessors::writer_of(&state, loss.index)
+                    .and_then(|cluster| self.stamps_of(id_in_later_clusters(cluster.uuid(), loss.node_id)));
+                let stamps = restored.or_else(|| self.stamps_of(loss.node_id)).unwrap_or_default();
                 gap_of_tables(loss, models.iter().map(|model| stamps.of(model)).min())
             }
         };

@@ -8,12 +8,12 @@ use starling_control::inference_log::LogHoldings;
 use starling_control::peer_health::{obstacle, staying, while_healthy};
 use starling_domain::handover::HANDOVER_SINCE;
 use starling_domain::members::check_removal;
-use starling_domain::{Command, MemberCommand, NodeId, Rejection};
+use starling_domain::{NodeId, Rejection};
 use starling_proto::admin::{RemoveNodeRequest, WriteResponse};
 use starling_proto::peer::HandOverRequest;
 use starling_raft::cluster_node::{ClusterNode, LastCopy};
 use starling_raft::consensus::ProposeError;
-use starling_raft::membership::remove_lost;
+use starling_raft::membership::{LoggedRows, removal};
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 
@@ -58,7 +58,7 @@ pub(super) async fn remove(
         let (needed, current) = (HANDOVER_SINCE, state.cluster.feature_level);
         let refuse = |rejection| propose_status(&ProposeError::Rejected(rejection));
         if state.members.was_removed(member) {
-            let command = Command::Member(MemberCommand::Remove { node_id: member });
+            let command = removal(&state, member, LoggedRows::Kept);
             return Ok(answer(
                 &submit(
                     &node,
@@ -134,10 +134,12 @@ async fn carry_out(
     if !tokio::time::timeout(VOTERS_KNOWN_WITHIN, has_other_voter).await.unwrap_or(false) {
         return Err(only_voter(member));
     }
-    let command = Command::Member(match loses_rows(&holdings.log) {
-        true => remove_lost(&state, &running.peers, member),
-        false => MemberCommand::Remove { node_id: member },
-    });
+    let rows = if loses_rows(&holdings.log) {
+        LoggedRows::lost_with(&state, &running.peers, member)
+    } else {
+        LoggedRows::Kept
+    };
+    let command = removal(&state, member, rows);
     Ok(WriteResponse {
         notice,
         ..answer(
