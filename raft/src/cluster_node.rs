@@ -40,10 +40,11 @@ use crate::gossip::Gossip;
 use crate::health::monitor::HealthMonitor;
 use crate::log::checkpoints::Checkpoints;
 use crate::log::log_store::{LogStore, LogStoreOptions};
+use crate::membership::membership_service::MembershipService;
 use crate::membership::{LoggedRows, removal};
 use crate::peers::Peers;
 use crate::peers::tls::PeerTls;
-use starling_domain::{Addresses, FeatureLevel, Principal, Rejection, RequestId};
+use starling_domain::{Addresses, ClusterId, FeatureLevel, Principal, Rejection, RequestId};
 
 pub use self::data_dir::{DataDirLock, lock as lock_data_dir, make as make_data_dir};
 pub use self::events::EventReader;
@@ -184,6 +185,7 @@ pub struct ClusterNode {
     health: Arc<HealthMonitor>,
     watchdog: Watchdog,
     gossip: Arc<Gossip>,
+    membership_service: MembershipService,
     server: PeerServer,
     log: LogStore,
     /// The task that changes which nodes vote. It is ended first when the node stops.
@@ -314,6 +316,11 @@ impl ClusterNode {
                 "no voter has copied {events} from this node yet; start it again before you remove it"
             );
         }
+    }
+
+    /// Another cluster that has taken this node for one of its members in the last minute.
+    pub fn other_cluster(&self) -> Option<ClusterId> {
+        self.membership_service.other_cluster()
     }
 
     /// Removes this node from the cluster for good, unless it has the last copy of some events. Its inference log must

@@ -18,12 +18,21 @@ const CHARACTERS_MAX: usize = 240;
 
 /// Options of `starling status`.
 #[derive(Debug, Args)]
-#[command(after_help = "Example: starling status --watch")]
+#[command(after_help = "Examples:\n  starling status --watch\n  starling status --wait --timeout 5m")]
 pub struct StatusArgs {
     /// Keep refreshing the screen
     #[arg(short, long)]
     watch: bool,
-    /// Refresh interval for --watch
+    /// Exit with 1 if there is a finding
+    #[arg(long, conflicts_with_all = ["watch", "wait"])]
+    exit_code: bool,
+    /// Wait until there is no finding and all nodes are alive
+    #[arg(long, conflicts_with = "watch")]
+    wait: bool,
+    /// Time after which --wait prints the findings and exits with 6
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = duration::wait, requires = "wait")]
+    timeout: Duration,
+    /// Refresh interval for --watch and --wait
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = duration::wait)]
     interval: Duration,
     /// Output format
@@ -32,11 +41,17 @@ pub struct StatusArgs {
 }
 
 pub async fn run(server: &str, args: StatusArgs) -> Result<(), CliError> {
+    if args.wait {
+        return wait_until_healthy(server, &args).await;
+    }
+    if !args.watch {
+        let answer = ask(server).await?;
+        print(&answer, args.output)?;
+        let fails = args.exit_code && !answer.findings.is_empty();
+        return if fails { Err(CliError::No("the cluster has findings".to_owned())) } else { Ok(()) };
+    }
     loop {
         let asked = ask(server).await;
-        if !args.watch {
-            return print(&asked?, args.output);
-        }
         // Moves the cursor to the corner and clears the screen.
         output::print_text("\x1b[H\x1b[J")?;
         match asked {
@@ -45,6 +60,35 @@ pub async fn run(server: &str, args: StatusArgs) -> Result<(), CliError> {
         }
         tokio::time::sleep(args.interval).await;
     }
+}
+
+async fn wait_until_healthy(server: &str, args: &StatusArgs) -> Result<(), CliError> {
+    let mut last = Err(CliError::TimedOut("the node has not answered".to_owned()));
+    let poll = async {
+        loop {
+            match ask(server).await {
+                Ok(answer) if answer.findings.is_empty() && answer.nodes_alive == answer.nodes => {
+                    return Ok(answer);
+                }
+                Err(error) if !error.is_transient() && !matches!(error, CliError::TimedOut(_)) => {
+                    return Err(error);
+                }
+                other => last = other,
+            }
+            tokio::time::sleep(args.interval).await;
+        }
+    };
+    if let Ok(answer) = tokio::time::timeout(args.timeout, poll).await {
+        return print(&answer?, args.output);
+    }
+    let problem = match last {
+        Ok(answer) => {
+            print(&answer, args.output)?;
+            "the cluster is not healthy".to_owned()
+        }
+        Err(error) => error.to_string(),
+    };
+    Err(CliError::TimedOut(format!("--timeout has passed: {problem}")))
 }
 
 async fn ask(server: &str) -> Result<OverviewResponse, CliError> {

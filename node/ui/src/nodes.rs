@@ -125,7 +125,7 @@ fn name(node: &NodeRow, view: &PageContext) -> Markup {
         (true, _) => " leader",
         (false, true) => "",
         (false, false) if node.is_non_voting => " non-voting",
-        (false, false) => " learner",
+        (false, false) => " without a vote",
     };
     html! { a href=(view.link(&["nodes", &node.id])) { (node.id) } span.soft { (role) } }
 }

@@ -67,6 +67,11 @@ pub(super) async fn restore(
     } else if dir.join(MADE_ANEW[0]).exists() {
         return Err(refused(format!("{} is not empty", dir.display())));
     }
+    if !config.join.is_empty() || config.bootstrap_expect.is_some() {
+        tracing::warn!(
+            "--restore founds a new cluster although `join` or `bootstrap_expect` is set; restore on only one machine, and start the others empty, without --restore"
+        );
+    }
     fs::create_dir_all(&unfinished).map_err(unusable)?;
     let artifacts =
         ArtifactStore::open(dir, config.max_artefact_bytes).map_err(|error| refused(error.to_string()))?;

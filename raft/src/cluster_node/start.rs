@@ -205,6 +205,7 @@ pub(super) async fn start(
         health,
         watchdog,
         gossip,
+        membership_service,
         server,
         log: log.store,
         autopilot,

@@ -5,8 +5,10 @@
 //! and Grant. After [`MembershipService::enter`] it answers Join and Gossip too.
 
 use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use starling_proto::peer::membership_server::{Membership, MembershipServer};
 use starling_proto::peer::{
     GossipPacket, GrantRequest, GrantResponse, JoinRequest, JoinResponse, ProbeRequest, ProbeResponse,
@@ -17,10 +19,12 @@ use tonic::{Request, Response, Status};
 use super::bootstrap::{decision, update_identity};
 use super::identity::{Candidacy, IdentityStore};
 use crate::gossip::GossipInlet;
+use crate::test_speedup::shortened;
 use starling_domain::{ClusterId, NodeId, NodeUuid};
 
 /// Largest message of this service. A gossip packet has at most 64 KiB.
 const MESSAGE_BYTES_MAX: usize = 256 * 1024;
+const FOREIGN_GOSSIP_REMEMBERED: Duration = Duration::from_mins(1);
 
 /// Decides on the admission of new nodes. See [`super::admission`].
 pub trait JoinPolicy: Send + Sync + 'static {
@@ -41,6 +45,8 @@ struct Inner {
     expect: Option<u32>,
     own_address: String,
     inside: OnceLock<Inside>,
+    /// The last cluster whose gossip was refused, and when.
+    foreign_gossip: Mutex<Option<(ClusterId, Instant)>>,
 }
 
 /// The parts that exist only once the node belongs to a cluster.
@@ -60,8 +66,20 @@ impl MembershipService {
         expect: Option<u32>,
         own_address: String,
     ) -> Self {
-        let inner = Inner { identity, bound_for, expect, own_address, inside: OnceLock::new() };
+        let inner = Inner {
+            identity,
+            bound_for,
+            expect,
+            own_address,
+            inside: OnceLock::new(),
+            foreign_gossip: Mutex::default(),
+        };
         Self { inner: Arc::new(inner) }
+    }
+
+    pub(crate) fn other_cluster(&self) -> Option<ClusterId> {
+        let (cluster, at) = (*self.inner.foreign_gossip.lock())?;
+        (at.elapsed() < shortened(FOREIGN_GOSSIP_REMEMBERED)).then_some(cluster)
     }
 
     /// Begins to answer Join and Gossip for this cluster. Must be called only once.
@@ -163,6 +181,9 @@ impl Membership for MembershipService {
         let inside = self.inside()?;
         let packet = request.into_inner();
         if packet.cluster_id != inside.cluster_id.to_string() {
+            if let Ok(uuid) = packet.cluster_id.parse() {
+                *self.inner.foreign_gossip.lock() = Some((ClusterId::new(uuid), Instant::now()));
+            }
             return Err(Status::failed_precondition(format!(
                 "gossip of cluster '{}' came to node {} of cluster {}",
                 packet.cluster_id, inside.node_id, inside.cluster_id

@@ -129,7 +129,7 @@ pub(crate) const KEYS: &[ConfigKey] = &[
     key(CLUSTER, "voters_max", Field::Choice(&["1", "3", "5", "7"], |s| &mut s.voters_max), "5",
         "Maximum number of Raft voters. Additional nodes replicate the state and serve requests, but do not vote."),
     key(CLUSTER, "dead_after", Field::Duration(SECOND, DAY, |s| &mut s.dead_after), "10s",
-        "If a voter is unhealthy for this long, a healthy learner takes over its vote. Without one, the vote is given up as long as three voters remain."),
+        "If a voter is unhealthy for this long, a healthy member without a vote takes over its vote. If there is none, the vote is given up as long as three voters remain."),
     key(CLUSTER, "forget_after", Field::Duration(SECOND, YEAR, |s| &mut s.forget_after), "72h",
         "A node without a vote that is unreachable for this long is removed from the cluster, as with `starling node remove`. A node with `non_voting` is removed after five minutes at most."),
     key(CLUSTER, "gossip_interval", Field::Duration(Duration::from_millis(10), MINUTE, |s| &mut s.gossip_interval), "500ms",

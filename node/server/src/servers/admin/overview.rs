@@ -13,11 +13,13 @@ use starling_domain::{Model, NodeId, State};
 use starling_engine::InferError;
 use starling_proto::admin::{OverviewRequest, OverviewResponse, SignalsRequest, SignalsResponse};
 use starling_proto::peer::NodeReport;
+use starling_raft::cluster_node::ClusterNode;
 use starling_serving::placement::absence::absences;
 use starling_serving::placement::availability::Outlook;
 use tonic::Status;
 
 use super::cluster::missing_voters;
+use super::pages::of_cluster;
 use super::rollback;
 use super::{Caller, lists, recent_changes};
 use crate::servers::Node;
@@ -100,6 +102,9 @@ async fn survey(
     let heard = known.unwrap_or_default();
     findings.extend(lost_targets(running, &state, heard, (models, only)).await);
     findings.extend(broken_links(running));
+    if state.members.iter().count() == 1 {
+        findings.extend(other_cluster(running).await);
+    }
     if let Err(error) = &reports {
         let (why, command) = (format!("no data: {error}"), "starling cluster status".to_owned());
         findings.push(Problem::new("requestRate", ObjectRef::Traffic, why, command));
@@ -159,6 +164,15 @@ async fn lost_targets(
     let (live, view) = (rollback::live_nodes(running), running.inference.readiness_view());
     let outlook = Outlook::new(state, &live, &view).with_reports(reports);
     models.into_iter().filter_map(|model| rollback::finding(&outlook, model, &unfit)).collect()
+}
+
+/// Finds a first node that was wiped, and a backup that was restored on several machines.
+async fn other_cluster(running: &RunningNode) -> Option<Problem> {
+    let other = of_cluster(running, ClusterNode::other_cluster).await.ok()??;
+    let reason = format!(
+        "this node is a cluster of one, but nodes of the cluster {other} call it; decide which cluster to keep, and start the nodes of the unwanted one with empty data directories and --join"
+    );
+    Some(Problem::new("otherCluster", ObjectRef::Cluster, reason, "starling cluster status".to_owned()))
 }
 
 fn broken_links(running: &RunningNode) -> Vec<Problem> {
