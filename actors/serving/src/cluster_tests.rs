@@ -2,21 +2,23 @@
 //! runtime, so that it can be killed like a process.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{TcpListener, TcpStream};
-use std::sync::Arc;
+use std::net::TcpListener;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use starling_domain::codec::FEATURE_LEVEL_SUPPORTED;
 use starling_domain::models::{InstanceMode, VersionSettings};
 use starling_domain::{
-    Addresses, Command, MemberCommand, ModelCommand, NodeId, Ordinal, PartsPerMillion, Principal, RequestId,
-    RouteCommand,
+    Addresses, Command, FeatureLevel, MemberCommand, ModelCommand, NodeId, Ordinal, PartsPerMillion,
+    Principal, RequestId, RouteCommand,
 };
 use starling_engine::InferError;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_raft::cluster_node::{ClusterNode, ClusterNodeConfig, Durability};
+use starling_raft::peers::peer_stream::PeerStream;
+use starling_raft::peers::secret::ClusterSecret;
 use starling_raft::peers::tls::PeerTls;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
@@ -36,6 +38,11 @@ use crate::versions::testing::{
 
 const PATIENCE: Duration = Duration::from_mins(2);
 
+fn with_secret(is_required: bool) -> PeerTls {
+    static SECRETS: LazyLock<[ClusterSecret; 1]> = LazyLock::new(|| [ClusterSecret::generate()]);
+    PeerTls::new(&*SECRETS, is_required).unwrap()
+}
+
 struct Node {
     runtime: Runtime,
     cluster: ClusterNode,
@@ -53,7 +60,7 @@ struct DataPlaneCore {
 }
 
 impl DataPlaneCore {
-    fn start(mut connections: mpsc::Receiver<TcpStream>, service: PeerInferenceService) -> Self {
+    fn start(mut connections: mpsc::Receiver<PeerStream>, service: PeerInferenceService) -> Self {
         let (tasks, mut given) = mpsc::unbounded_channel::<BoxFuture<'static, ()>>();
         let thread = std::thread::spawn(move || {
             super::scheduling::local::core::enter(0);
@@ -90,6 +97,15 @@ impl Node {
 
     /// Starts a node with this number of data-plane cores, 0 or 1.
     fn start_with(join: &[&str], data_plane_cores: usize) -> Self {
+        Self::start_as(join, data_plane_cores, with_secret(true), FEATURE_LEVEL_SUPPORTED)
+    }
+
+    fn start_as(
+        join: &[&str],
+        data_plane_cores: usize,
+        tls: PeerTls,
+        max_feature_level: FeatureLevel,
+    ) -> Self {
         let (door, connections) = mpsc::channel(4);
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
@@ -104,7 +120,7 @@ impl Node {
             join: join.iter().map(|address| (*address).to_owned()).collect(),
             bootstrap_expect: None,
             labels: BTreeMap::new(),
-            max_feature_level: FEATURE_LEVEL_SUPPORTED,
+            max_feature_level,
             starling_version: "test".to_owned(),
             durability: Durability::ProcessCrash,
             heartbeat_interval: Duration::from_millis(150),
@@ -118,7 +134,7 @@ impl Node {
             gossip_interval: Duration::from_millis(200),
             max_artefact_bytes: 1 << 20,
             forwarding: Some(door),
-            tls: PeerTls::default(),
+            tls,
             restore: None,
         };
         let inference_config = InferenceConfig {
@@ -488,11 +504,11 @@ fn answers_of_those_who_wait_while_it_is_given_up(
     (version, answers)
 }
 
-#[test]
-fn what_a_core_forwards_goes_from_core_to_core_and_outlives_the_death_of_a_peer() {
-    let first = Node::start_with(&[], 1);
-    let second = Node::start_with(&[&first.peer_address], 1);
-    let third = Node::start_with(&[&first.peer_address], 1);
+/// Returns a node that lacks the model, and two that hold it.
+fn forwarding_cluster([first, second, third]: [PeerTls; 3], level: FeatureLevel) -> (Node, Vec<Node>) {
+    let first = Node::start_as(&[], 1, first, level);
+    let second = Node::start_as(&[&first.peer_address], 1, second, level);
+    let third = Node::start_as(&[&first.peer_address], 1, third, level);
     let mut nodes = vec![first, second, third];
     let local = VersionSettings { mode: InstanceMode::Local, ..VersionSettings::default() };
     nodes[0].push_with("digits", "matmul", local);
@@ -505,8 +521,36 @@ fn what_a_core_forwards_goes_from_core_to_core_and_outlives_the_death_of_a_peer(
     });
     let held_by = nodes[0].inference.loaded_on("digits", 1);
     let asked = nodes.iter().position(|node| !held_by.contains(&node.id())).unwrap();
-    let asked = nodes.remove(asked);
+    (nodes.remove(asked), nodes)
+}
 
+#[test]
+fn older_peers_with_a_secret_get_forwarded_requests_by_grpc() {
+    let (asked, _holders) = forwarding_cluster([true; 3].map(with_secret), FeatureLevel::new(18));
+    for _ in 0..50 {
+        assert_right(&asked.infer_on_core(request("digits")).unwrap());
+    }
+    assert_eq!((asked.forwarded_by("short"), asked.forwarded_by("ordinary")), (0, 50));
+}
+
+#[test]
+fn requests_are_forwarded_directly_with_a_secret() {
+    assert_forwards_directly([true; 3].map(with_secret));
+}
+
+#[test]
+fn requests_are_forwarded_directly_without_a_secret() {
+    assert_forwards_directly(Default::default());
+}
+
+#[test]
+fn requests_are_forwarded_directly_while_only_some_nodes_have_the_secret() {
+    assert_forwards_directly([with_secret(false), PeerTls::default(), with_secret(false)]);
+}
+
+/// Requests go from core to core, and none fails when a peer dies.
+fn assert_forwards_directly(tls: [PeerTls; 3]) {
+    let (asked, mut nodes) = forwarding_cluster(tls, FEATURE_LEVEL_SUPPORTED);
     let answer = asked.infer_on_core(request("digits")).unwrap();
     assert_right(&answer);
     assert_eq!((asked.forwarded_by("short"), asked.forwarded_by("ordinary")), (0, 1), "none is open yet");

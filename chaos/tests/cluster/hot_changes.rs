@@ -84,7 +84,11 @@ async fn a_further_version_is_loaded_by_one_node_before_the_others_begin() -> Re
 #[tokio::test]
 async fn with_one_replica_the_deletion_right_after_a_switch_fails_nothing_that_was_forwarded() -> Result<()> {
     let site = site()?;
-    let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 3).await?;
+    let folder = tempfile::tempdir()?;
+    let secret = folder.path().join("secret").display().to_string();
+    run_to_end(&site, &["secret", "new", &secret], HANG_LIMIT).await?;
+    let mut cluster =
+        TestCluster::start(&site, ClusterConfig::patient().arg("--secret-file", secret), 3).await?;
     cluster.serve_digits("v1", &site.digits_v1()).await?;
     let admin = cluster.admin()?;
     admin.set_placement(MODEL, 1).await?;

@@ -18,7 +18,7 @@ pub mod validity;
 mod write_coalescing;
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -26,6 +26,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use rustix::net::sockopt;
+use starling_raft::peers::peer_stream::PeerStream;
 use starling_serving::request::serve::PeerInferenceService;
 use starling_serving::scheduling::local::{core, reply_queues};
 use tokio::runtime::Handle;
@@ -65,7 +66,7 @@ pub fn thread_count(settings: &Settings) -> usize {
 
 /// Connections on which peers forward predictions, with the service that answers them.
 pub struct Forwarding {
-    pub connections: mpsc::Receiver<TcpStream>,
+    pub connections: mpsc::Receiver<PeerStream>,
     pub service: PeerInferenceService,
 }
 
@@ -172,7 +173,7 @@ fn join(cores: Vec<JoinHandle<()>>) -> oneshot::Receiver<()> {
 /// A connection that is handed to a core.
 enum Connection {
     Client(AcceptedConnection),
-    Peer(TcpStream, PeerInferenceService),
+    Peer(PeerStream, PeerInferenceService),
 }
 
 /// Assigns connections to the cores in turn.
@@ -369,6 +370,7 @@ async fn serve_core(mut connections: mpsc::Receiver<Connection>, end: Cancellati
 #[cfg(test)]
 mod tests {
     use std::io::{Read, Write};
+    use std::net::TcpStream;
 
     use axum::Router;
     use axum::handler::Handler;

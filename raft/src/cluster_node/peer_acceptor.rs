@@ -1,8 +1,7 @@
-//! Sorts the connections to the peer port by their first byte: HTTP/2 goes to the server of the peer
-//! services, and connections of forwarded predictions go to the data plane. Both use one port, so that a
-//! broken link between two nodes cuts both.
+//! Sorts the connections to the peer port by their ALPN protocol, or without TLS by their first byte. HTTP/2 goes to
+//! the server of the peer services, and connections of forwarded predictions go to the data plane. Both use one port, so
+//! that a broken link between two nodes cuts both.
 
-use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +9,7 @@ use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc};
 
 use crate::peers::peer_stream::PeerStream;
-use crate::peers::tls::PeerTls;
+use crate::peers::tls::{FORWARDING, PeerTls};
 
 /// First bytes of a connection of forwarded predictions. The first of them differs from those of HTTP/2's
 /// preface and of TLS. A node that does not know the mark closes the connection.
@@ -18,7 +17,7 @@ pub const FORWARDING_MARK: [u8; 19] = *b"starling-forward/1\n";
 
 /// Receives the connections of forwarded predictions, with the mark still unread. If nobody receives them,
 /// they are closed, and the caller forwards by an ordinary call.
-pub type ForwardingAcceptor = mpsc::Sender<TcpStream>;
+pub type ForwardingAcceptor = mpsc::Sender<PeerStream>;
 
 /// Connections of the peer services.
 type Http2 = mpsc::Sender<std::io::Result<PeerStream>>;
@@ -82,21 +81,19 @@ impl PeerAcceptor {
         if !is_tls && !self.tls.accepts_plain() {
             return tracing::debug!("a connection on the peer port is closed: it does not know the secret");
         }
-        if is_tls {
-            match self.tls.accept(stream).await {
-                Ok(stream) => drop(http2.send(Ok(stream)).await),
-                Err(error) => tracing::debug!(%error, "a connection on the peer port is refused"),
-            }
-            return;
-        }
-        if first[0] != FORWARDING_MARK[0] {
+        let accepted = if is_tls { self.tls.accept(stream).await } else { Ok(PeerStream::Open(stream)) };
+        let stream = match accepted {
+            Ok(stream) => stream,
+            Err(error) => return tracing::debug!(%error, "a connection on the peer port is refused"),
+        };
+        let is_forwarding = match &stream {
+            PeerStream::Open(_) => first[0] == FORWARDING_MARK[0],
+            PeerStream::Tls(stream) => stream.get_ref().1.alpn_protocol() == Some(FORWARDING),
+        };
+        if !is_forwarding {
             // An error means that the server is stopping.
-            let _ = http2.send(Ok(PeerStream::Open(stream))).await;
-            return;
-        }
-        let taken =
-            self.forwarding.as_ref().zip(stream.into_std().ok()).map(|(door, stream)| door.try_send(stream));
-        if !matches!(taken, Some(Ok(()))) {
+            let _ = http2.send(Ok(stream)).await;
+        } else if self.forwarding.as_ref().is_none_or(|data_plane| data_plane.try_send(stream).is_err()) {
             tracing::debug!("a connection of forwarded predictions is closed: no data plane takes it");
         }
     }
@@ -107,6 +104,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
+    use crate::peers::secret::ClusterSecret;
 
     const PATIENCE: Duration = Duration::from_mins(2);
 
@@ -135,9 +133,9 @@ mod tests {
     async fn a_connection_of_forwarded_predictions_goes_to_the_data_plane_with_its_mark() {
         let (door, mut taken) = mpsc::channel(1);
         let (_stream, _http2) = dial(&FORWARDING_MARK, Some(door)).await;
-        let taken = tokio::time::timeout(PATIENCE, taken.recv()).await.unwrap().unwrap();
+        let mut taken = tokio::time::timeout(PATIENCE, taken.recv()).await.unwrap().unwrap();
         let mut read = [0; FORWARDING_MARK.len()];
-        tokio::net::TcpStream::from_std(taken).unwrap().read_exact(&mut read).await.unwrap();
+        taken.read_exact(&mut read).await.unwrap();
         assert_eq!(read, FORWARDING_MARK);
     }
 
@@ -148,5 +146,35 @@ mod tests {
         // The connection is closed or reset. In both cases nothing was sent.
         let _ = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut nothing)).await.unwrap();
         assert!(nothing.is_empty());
+    }
+
+    #[tokio::test]
+    async fn only_a_peer_with_the_secret_reaches_the_data_plane_where_its_stream_outlives_the_acceptor() {
+        let [current, removed, foreign] = [(); 3].map(|()| ClusterSecret::generate());
+        let tls = PeerTls::new(&[current.clone(), removed.clone()], true).unwrap();
+        tls.change(std::slice::from_ref(&current)).unwrap();
+        let control = tokio::runtime::Runtime::new().unwrap();
+        let listener = control.spawn(TcpListener::bind("127.0.0.1:0")).await.unwrap().unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let (http2, _server) = mpsc::channel(1);
+        let (forwarding, mut data_plane) = mpsc::channel(1);
+        control.spawn(sort(listener, http2, PeerAcceptor { forwarding: Some(forwarding), tls: tls.clone() }));
+
+        // They trust the server, so only its check of their certificates keeps them out.
+        let stranger = |secret| PeerTls::new(&[secret, current.clone()], true).unwrap();
+        for caller in [PeerTls::default(), stranger(removed), stranger(foreign)] {
+            let mut stream = caller.connect(&address, FORWARDING).await.unwrap();
+            let _ = stream.write_all(&FORWARDING_MARK).await;
+            tokio::time::timeout(PATIENCE, stream.read_u8()).await.unwrap().unwrap_err();
+            assert!(data_plane.is_empty());
+        }
+
+        let mut stream = tls.connect(&address, FORWARDING).await.unwrap();
+        let mut accepted = tokio::time::timeout(PATIENCE, data_plane.recv()).await.unwrap().unwrap();
+        accepted.move_to_current_runtime().unwrap();
+        tokio::task::spawn_blocking(|| drop(control)).await.unwrap();
+        stream.write_u8(7).await.unwrap();
+        stream.flush().await.unwrap();
+        assert_eq!(tokio::time::timeout(PATIENCE, accepted.read_u8()).await.unwrap().unwrap(), 7);
     }
 }

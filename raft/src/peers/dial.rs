@@ -6,7 +6,7 @@ use std::time::Duration;
 use hyper_util::rt::TokioIo;
 use tonic::transport::{Channel, Endpoint, Uri};
 
-use super::tls::PeerTls;
+use super::tls::{HTTP2, PeerTls};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -47,7 +47,7 @@ pub fn dial(address: &str, tls: &PeerTls) -> Result<Channel, InvalidAddress> {
     let (address, tls) = (address.to_owned(), tls.clone());
     Ok(endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
         let (address, tls) = (address.clone(), tls.clone());
-        async move { tls.connect(&address).await.map(TokioIo::new) }
+        async move { tls.connect(&address, HTTP2).await.map(TokioIo::new) }
     })))
 }
 

@@ -1,6 +1,7 @@
 //! A connection between two nodes, with or without TLS.
 
 use std::io;
+use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -16,6 +17,22 @@ pub enum PeerStream {
     Open(TcpStream),
     /// With TLS, to a node that has the secret.
     Tls(Box<TlsStream<TcpStream>>),
+}
+
+impl PeerStream {
+    pub fn socket(&mut self) -> &mut TcpStream {
+        match self {
+            Self::Open(stream) => stream,
+            Self::Tls(stream) => stream.get_mut().0,
+        }
+    }
+
+    /// From now on the calling runtime waits for the socket, and not the one that has accepted it.
+    pub fn move_to_current_runtime(&mut self) -> io::Result<()> {
+        let socket = self.socket();
+        *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
+        Ok(())
+    }
 }
 
 impl Connected for PeerStream {

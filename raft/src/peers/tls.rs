@@ -18,7 +18,9 @@ use super::secret::{Authority, CertifiedIdentity, ClusterSecret};
 const AUTHORITY: &str = "Starling peers";
 /// Name in the certificate of every peer. The calls themselves say which node it is.
 const NAME: &str = "peer.starling.internal";
-const HTTP2: &[u8] = b"h2";
+/// The ALPN protocols of gRPC, and of the direct connections for forwarded requests.
+pub(crate) const HTTP2: &[u8] = b"h2";
+pub const FORWARDING: &[u8] = b"starling-forward/1";
 
 /// The keys of this node. Cheap to clone.
 #[derive(Debug, Clone, Default)]
@@ -69,12 +71,12 @@ impl PeerTls {
         self.0.as_ref().is_none_or(|inner| !inner.is_required)
     }
 
-    /// Opens a connection to `host:port`.
-    pub(crate) async fn connect(&self, address: &str) -> io::Result<PeerStream> {
+    /// Opens a connection to `host:port`, and offers one ALPN protocol.
+    pub async fn connect(&self, address: &str, protocol: &[u8]) -> io::Result<PeerStream> {
         let Some(inner) = &self.0 else { return Ok(PeerStream::Open(connect(address).await?)) };
         let name = ServerName::try_from(NAME).map_err(io::Error::other)?;
         let connector = TlsConnector::from(inner.keys().client);
-        match connector.connect(name, connect(address).await?).await {
+        match connector.with_alpn(vec![protocol.to_vec()]).connect(name, connect(address).await?).await {
             Ok(stream) => Ok(PeerStream::Tls(Box::new(stream.into()))),
             Err(error) if inner.is_required || is_other_cluster(&error) => Err(error),
             // The other node has no secret yet.
@@ -83,7 +85,7 @@ impl PeerTls {
     }
 
     /// Accepts a connection that begins like TLS.
-    pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<PeerStream> {
+    pub async fn accept(&self, stream: TcpStream) -> io::Result<PeerStream> {
         let Some(inner) = &self.0 else { return Ok(PeerStream::Open(stream)) };
         let stream = TlsAcceptor::from(inner.keys().server).accept(stream).await?;
         Ok(PeerStream::Tls(Box::new(stream.into())))
@@ -124,7 +126,7 @@ fn keys(secrets: &[ClusterSecret]) -> Result<Keys, NoKeys> {
     }
     let (trusted, provider) = (Arc::new(trusted), Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
     let versions = [&rustls::version::TLS13];
-    let mut client = ClientConfig::builder_with_provider(Arc::clone(&provider))
+    let client = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&versions)
         .map_err(|error| said(&error))?
         .with_root_certificates(Arc::clone(&trusted))
@@ -139,8 +141,7 @@ fn keys(secrets: &[ClusterSecret]) -> Result<Keys, NoKeys> {
         .with_client_cert_verifier(verifier)
         .with_single_cert(chain, key)
         .map_err(|error| said(&error))?;
-    client.alpn_protocols = vec![HTTP2.to_vec()];
-    server.alpn_protocols = vec![HTTP2.to_vec()];
+    server.alpn_protocols = vec![HTTP2.to_vec(), FORWARDING.to_vec()];
     Ok(Keys { client: Arc::new(client), server: Arc::new(server) })
 }
 
@@ -173,7 +174,7 @@ mod tests {
                 return Ok(String::from_utf8(heard.to_vec()).unwrap());
             }
         });
-        let mut stream = here.connect(&address).await.map_err(|error| error.to_string())?;
+        let mut stream = here.connect(&address, HTTP2).await.map_err(|error| error.to_string())?;
         stream.write_all(b"hello").await.unwrap();
         stream.flush().await.unwrap();
         hears.await.unwrap()

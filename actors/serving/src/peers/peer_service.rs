@@ -16,6 +16,7 @@ use starling_proto::peer::{
     Readiness, RenewLeaseRequest, RenewLeaseResponse, WatchReadinessRequest,
 };
 use starling_raft::peers::PeerIdentity;
+use starling_raft::peers::peer_stream::PeerStream;
 use tokio::sync::mpsc;
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
@@ -85,8 +86,8 @@ impl PeerInferenceService {
 
     /// Serves a connection for forwarded requests on the calling data-plane core. Returns when the peer hangs
     /// up or, once `end` is cancelled, when all its requests are answered.
-    pub async fn serve_forwarding(self, stream: std::net::TcpStream, end: CancellationToken) {
-        let (Ok(backend), Ok(stream)) = (self.backend(), tokio::net::TcpStream::from_std(stream)) else {
+    pub async fn serve_forwarding(self, stream: PeerStream, end: CancellationToken) {
+        let Ok(backend) = self.backend() else {
             return tracing::debug!("a connection of forwarded requests is closed before it was served");
         };
         let answer = |request| {

@@ -12,13 +12,12 @@ use starling_engine::InferError;
 use starling_proto::peer::{ForwardHello, ForwardRefusal, ForwardRequest, ForwardResponse};
 use starling_raft::cluster_node::FORWARDING_MARK;
 use starling_raft::peers::PeerIdentity;
-use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
+use starling_raft::peers::tls::{FORWARDING, PeerTls};
 use tokio::sync::oneshot;
 
 use super::frame::{DirectFrame, FrameKind, HEAD_BYTES, bare, begun, framed};
 use super::incoming::{FrameReader, set_options};
-use super::outgoing::FrameWriter;
+use super::outgoing::{FrameQueue, FrameWriter};
 use super::{CloseReason, GREETING_TIMEOUT, REQUEST_BYTES_MAX, REQUESTS_MAX};
 use crate::peers::forward::{FORWARD_BYTES_MAX, Forwarded, envelope};
 use crate::peers::forward_status::from_refusal;
@@ -32,8 +31,14 @@ const REQUEST_KEY: u8 = 1 << 3 | 2;
 
 /// An open connection. Belongs to one core.
 pub(super) struct DirectClient {
-    outgoing: FrameWriter,
+    outgoing: Arc<FrameQueue>,
     state: Mutex<State>,
+}
+
+/// Both halves of the stream, which belong to the task that calls [`DirectClient::run`].
+pub(super) struct Connection {
+    reader: FrameReader,
+    writer: FrameWriter,
 }
 
 #[derive(Default)]
@@ -50,27 +55,31 @@ impl DirectClient {
     /// Connects to a peer and performs the handshake.
     pub(super) async fn open(
         address: &str,
+        tls: &PeerTls,
         own: PeerIdentity,
         to: NodeId,
-    ) -> Result<(Arc<Self>, FrameReader), CloseReason> {
-        let greeted = tokio::time::timeout(GREETING_TIMEOUT, greet(address, own, to));
-        let (outgoing, incoming) = greeted.await.map_err(|_| CloseReason::Silent)??;
-        Ok((Arc::new(Self { outgoing, state: Mutex::default() }), incoming))
+    ) -> Result<(Arc<Self>, Connection), CloseReason> {
+        let greeted = tokio::time::timeout(GREETING_TIMEOUT, greet(address, tls, own, to));
+        let connection = greeted.await.map_err(|_| CloseReason::Silent)??;
+        Ok((
+            Arc::new(Self { outgoing: Arc::clone(&connection.writer.queue), state: Mutex::default() }),
+            connection,
+        ))
     }
 
     /// Distributes answers until the connection ends, and returns the reason.
-    pub(super) async fn run(&self, incoming: &mut FrameReader) -> CloseReason {
+    pub(super) async fn run(&self, connection: &mut Connection) -> CloseReason {
         let mut timer = tokio::time::interval(TIMER_ALWAYS_DUE_WITHIN);
         timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let frame = tokio::select! {
                 biased;
-                frame = incoming.next() => frame,
-                _ = timer.tick() => continue,
-                flushed = self.outgoing.flush() => match flushed {
+                flushed = connection.writer.flush() => match flushed {
                     Ok(()) => continue,
                     Err(error) => return error.into(),
                 },
+                frame = connection.reader.next() => frame,
+                _ = timer.tick() => continue,
             };
             match frame {
                 Ok(frame) => {
@@ -113,8 +122,7 @@ impl DirectClient {
         let (sender, reply) = oneshot::channel();
         let id = self.enter(sender)?;
         let pending = PendingCall { connection: Arc::clone(self), id, reply, is_settled: false };
-        // The reader sees the same error, and then fails the reply.
-        let _ = self.outgoing.send(request_frame(id, &envelope, request, body_bytes));
+        self.outgoing.send(request_frame(id, &envelope, request, body_bytes));
         Some(pending)
     }
 
@@ -149,7 +157,7 @@ impl DirectClient {
 
     fn cancel(&self, id: u64) {
         if self.state.lock().waiting.remove(&id).is_some() {
-            let _ = self.outgoing.send(bare(FrameKind::Cancel, id));
+            self.outgoing.send(bare(FrameKind::Cancel, id));
         }
     }
 
@@ -160,20 +168,22 @@ impl DirectClient {
 
 async fn greet(
     address: &str,
+    tls: &PeerTls,
     own: PeerIdentity,
     to: NodeId,
-) -> Result<(FrameWriter, FrameReader), CloseReason> {
-    let stream = TcpStream::connect(address).await?;
-    set_options(&stream)?;
-    let (read, mut write) = stream.into_split();
+) -> Result<Connection, CloseReason> {
+    let mut stream = tls.connect(address, FORWARDING).await?;
+    set_options(stream.socket())?;
+    let (read, write) = tokio::io::split(stream);
     let hello =
         ForwardHello { cluster_id: own.cluster_id.to_string(), from: own.node_id.get(), to: to.get() };
     let greeting = [&FORWARDING_MARK[..], &framed(FrameKind::Hello, 0, &hello)].concat();
-    write.write_all(&greeting).await?;
-    let mut incoming = FrameReader::new(read, FORWARD_BYTES_MAX);
-    let answer = incoming.next().await?;
+    let mut writer = FrameWriter::new(write);
+    writer.send_now(greeting.into()).await?;
+    let mut reader = FrameReader::new(read, FORWARD_BYTES_MAX);
+    let answer = reader.next().await?;
     match answer.kind {
-        FrameKind::Welcome => Ok((FrameWriter::new(write), incoming)),
+        FrameKind::Welcome => Ok(Connection { reader, writer }),
         FrameKind::Refusal => Err(CloseReason::Refused(refusal(answer.body)?.text)),
         other => Err(CloseReason::Frame(format!("{other:?} answers no greeting"))),
     }

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use rustix::net::sockopt;
-use tokio::io::AsyncReadExt;
+use starling_raft::peers::peer_stream::PeerStream;
+use tokio::io::{AsyncReadExt, ReadHalf};
 use tokio::net::TcpStream;
-use tokio::net::tcp::OwnedReadHalf;
 
 use super::CloseReason;
 use super::frame::{DirectFrame, take};
@@ -19,14 +19,14 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 const NOTHING_TAKEN_MAX: Duration = Duration::from_secs(15);
 
 pub(super) struct FrameReader {
-    half: OwnedReadHalf,
+    half: ReadHalf<PeerStream>,
     read: BytesMut,
     body_bytes_max: usize,
 }
 
 impl FrameReader {
     /// Refuses frames with longer bodies.
-    pub(super) fn new(half: OwnedReadHalf, body_bytes_max: usize) -> Self {
+    pub(super) fn new(half: ReadHalf<PeerStream>, body_bytes_max: usize) -> Self {
         Self { half, read: BytesMut::new(), body_bytes_max }
     }
 

@@ -1,8 +1,9 @@
 //! Direct connections for forwarded requests, from a core of this node's data plane to a core of the peer's,
 //! without a thread in between.
 //!
-//! Such a connection uses the peer port, like every call between nodes. It starts with a mark that HTTP/2
-//! never starts with, followed by the usual identity check. Then frames go both ways: requests and
+//! Such a connection uses the peer port, like every call between nodes. It has the same TLS, with an ALPN
+//! protocol of its own. It starts with a mark that HTTP/2 never starts with, followed by the usual identity
+//! check. Then frames go both ways: requests and
 //! cancellations to the peer, answers and refusals back. Some requests use the ordinary gRPC channel instead:
 //! large ones, those beyond the limit of a connection, those that are not on a core, and those to peers
 //! without this protocol.

@@ -1,19 +1,24 @@
-//! The writing half of a connection. The sender of a frame writes it at once, without waking another task.
-//! Only bytes that the kernel does not accept are queued.
+//! The writing half of a connection. Any task may queue a frame, and the connection's own task writes them together.
 
 use std::collections::VecDeque;
-use std::io::{self, ErrorKind};
+use std::future::poll_fn;
+use std::io::{self, ErrorKind, IoSlice};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use parking_lot::Mutex;
-use tokio::net::tcp::OwnedWriteHalf;
+use starling_raft::peers::peer_stream::PeerStream;
+use tokio::io::{AsyncWrite, WriteHalf};
 use tokio::sync::Notify;
 
 /// Number of queued bytes above which the connection counts as clogged.
 const CLOGGED_BYTES: usize = 4 << 20;
+const FRAMES_PER_WRITE: usize = 32;
 
-pub(super) struct FrameWriter {
-    half: OwnedWriteHalf,
+#[derive(Default)]
+pub(super) struct FrameQueue {
     queued: Mutex<Queued>,
     has_queued: Notify,
 }
@@ -24,56 +29,66 @@ struct Queued {
     bytes: usize,
 }
 
-impl FrameWriter {
-    pub(super) fn new(half: OwnedWriteHalf) -> Self {
-        Self { half, queued: Mutex::default(), has_queued: Notify::new() }
-    }
-
-    /// Sends a frame. Bytes that cannot be written now are written by [`Self::flush`]. An error means that
-    /// the connection has ended; its reader also sees it.
-    pub(super) fn send(&self, mut frame: Bytes) -> io::Result<()> {
+impl FrameQueue {
+    pub(super) fn send(&self, frame: Bytes) {
         let mut queued = self.queued.lock();
-        if queued.frames.is_empty() {
-            let written = self.write_now(&frame)?;
-            if written == frame.len() {
-                return Ok(());
-            }
-            frame = frame.slice(written..);
-        }
         queued.bytes += frame.len();
         queued.frames.push_back(frame);
         drop(queued);
         self.has_queued.notify_one();
-        Ok(())
-    }
-
-    /// Writes the queued frames, after waiting for one if there is none. May be dropped at any time.
-    pub(super) async fn flush(&self) -> io::Result<()> {
-        while self.queued.lock().frames.is_empty() {
-            self.has_queued.notified().await;
-        }
-        loop {
-            self.half.writable().await?;
-            let mut queued = self.queued.lock();
-            let Some(front) = queued.frames.front_mut() else { return Ok(()) };
-            let written = self.write_now(front)?;
-            let _ = front.split_to(written);
-            if front.is_empty() {
-                queued.frames.pop_front();
-            }
-            queued.bytes -= written;
-        }
     }
 
     /// Whether the peer reads more slowly than this node sends.
     pub(super) fn is_clogged(&self) -> bool {
         self.queued.lock().bytes > CLOGGED_BYTES
     }
+}
 
-    fn write_now(&self, bytes: &[u8]) -> io::Result<usize> {
-        match self.half.try_write(bytes) {
-            Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(0),
-            written => written,
+pub(super) struct FrameWriter {
+    pub queue: Arc<FrameQueue>,
+    half: WriteHalf<PeerStream>,
+    /// TLS may hold back the end of a frame that has left the queue.
+    is_flushing: bool,
+}
+
+impl FrameWriter {
+    pub(super) fn new(half: WriteHalf<PeerStream>) -> Self {
+        Self { queue: Arc::default(), half, is_flushing: false }
+    }
+
+    pub(super) async fn send_now(&mut self, frame: Bytes) -> io::Result<()> {
+        self.queue.send(frame);
+        self.flush().await
+    }
+
+    /// Writes the queued frames, after waiting for one if there is none. May be dropped at any time.
+    pub(super) async fn flush(&mut self) -> io::Result<()> {
+        while !self.is_flushing && self.queue.queued.lock().frames.is_empty() {
+            self.queue.has_queued.notified().await;
         }
+        self.is_flushing = true;
+        poll_fn(|context| self.poll_flush(context)).await?;
+        self.is_flushing = false;
+        Ok(())
+    }
+
+    fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let Queued { frames, bytes } = &mut *self.queue.queued.lock();
+        while !frames.is_empty() {
+            let slices =
+                Vec::from_iter(frames.iter().take(FRAMES_PER_WRITE).map(|frame| IoSlice::new(frame)));
+            let mut written = ready!(Pin::new(&mut self.half).poll_write_vectored(context, &slices))?;
+            if written == 0 {
+                return Poll::Ready(Err(ErrorKind::WriteZero.into()));
+            }
+            *bytes -= written;
+            while let Some(frame) = frames.pop_front_if(|frame| frame.len() <= written) {
+                written -= frame.len();
+            }
+            if let Some(frame) = frames.front_mut() {
+                frame.advance(written);
+            }
+        }
+        Pin::new(&mut self.half).poll_flush(context)
     }
 }

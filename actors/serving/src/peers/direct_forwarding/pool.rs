@@ -43,9 +43,7 @@ impl DirectPool {
         forwarded: Forwarded<'_>,
         remaining: Option<Duration>,
     ) -> Option<PendingCall> {
-        // These connections are not encrypted.
-        let core = core::current().filter(|_| self.peers.are_open())?;
-        self.open_way(core, peer)?.request(forwarded, remaining)
+        self.open_way(core::current()?, peer)?.request(forwarded, remaining)
     }
 
     fn open_way(self: &Arc<Self>, core: usize, peer: &Replica) -> Option<Arc<DirectClient>> {
@@ -57,6 +55,9 @@ impl DirectPool {
             Some(PoolSlot::Opening | PoolSlot::Open(_)) => return None,
             Some(PoolSlot::Closed { until }) if Instant::now() < *until => return None,
             Some(PoolSlot::Closed { .. }) | None => {}
+        }
+        if !self.peers.accepts_direct(node_id) {
+            return None;
         }
         ways.insert(node_id, PoolSlot::Opening);
         // The task runs on this core's own runtime and is aborted with it.
@@ -78,17 +79,17 @@ impl DirectPool {
     async fn open_and_run(&self, core: usize, peer: &Replica) -> CloseReason {
         let node_id = peer.node_id;
         let Some(address) = self.peers.address(node_id) else { return CloseReason::Gone };
-        let (asking, mut incoming) = match DirectClient::open(&address, self.peers.identity(), node_id).await
-        {
-            Ok(opened) => opened,
-            Err(over) => return over,
-        };
+        let (asking, mut connection) =
+            match DirectClient::open(&address, self.peers.tls(), self.peers.identity(), node_id).await {
+                Ok(opened) => opened,
+                Err(over) => return over,
+            };
         if let Some(ways) = self.cores.get(core) {
             ways.lock().insert(node_id, PoolSlot::Open(Arc::clone(&asking)));
         }
         let over = tokio::select! {
             biased;
-            over = asking.run(&mut incoming) => over,
+            over = asking.run(&mut connection) => over,
             // A node that is dead, paused or behind a broken link does not close the connection.
             () = peer.load.lost.cancelled() => CloseReason::Gone,
         };

@@ -10,14 +10,14 @@ use starling_engine::InferError;
 use starling_proto::peer::{ForwardHello, ForwardRequest, ForwardResponse};
 use starling_raft::cluster_node::FORWARDING_MARK;
 use starling_raft::peers::PeerIdentity;
-use tokio::net::TcpStream;
+use starling_raft::peers::peer_stream::PeerStream;
 use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
 use super::frame::{DirectFrame, FrameKind, bare, framed};
 use super::incoming::{FrameReader, set_options};
-use super::outgoing::FrameWriter;
+use super::outgoing::{FrameQueue, FrameWriter};
 use super::{CloseReason, GREETING_TIMEOUT, REQUEST_BYTES_MAX, REQUESTS_MAX};
 use crate::peers::forward::FORWARD_BYTES_MAX;
 use crate::peers::forward_status::to_refusal;
@@ -30,7 +30,7 @@ const FAREWELL_MAX: Duration = Duration::from_secs(1);
 /// answered. If the connection breaks, running requests are cancelled. `own` is the identity that callers
 /// must address.
 pub(crate) async fn serve<A>(
-    stream: TcpStream,
+    stream: PeerStream,
     own: PeerIdentity,
     answer: impl Fn(ForwardRequest) -> A,
     end: CancellationToken,
@@ -47,7 +47,7 @@ pub(crate) async fn serve<A>(
 }
 
 async fn try_serve<A>(
-    stream: TcpStream,
+    mut stream: PeerStream,
     own: PeerIdentity,
     answer: impl Fn(ForwardRequest) -> A,
     end: CancellationToken,
@@ -55,11 +55,13 @@ async fn try_serve<A>(
 where
     A: Future<Output = Result<ForwardResponse, InferError>> + Send + 'static,
 {
-    set_options(&stream)?;
-    let (read, write) = stream.into_split();
+    stream.move_to_current_runtime()?;
+    set_options(stream.socket())?;
+    let (read, write) = tokio::io::split(stream);
     let mut incoming = FrameReader::new(read, REQUEST_BYTES_MAX);
-    let outgoing = Arc::new(FrameWriter::new(write));
-    let greeted = tokio::time::timeout(GREETING_TIMEOUT, welcome(&mut incoming, &outgoing, own));
+    let mut writer = FrameWriter::new(write);
+    let outgoing = Arc::clone(&writer.queue);
+    let greeted = tokio::time::timeout(GREETING_TIMEOUT, welcome(&mut incoming, &mut writer, own));
     greeted.await.map_err(|_| CloseReason::Silent)??;
     let mut running = Running::default();
     let mut is_leaving = false;
@@ -67,6 +69,7 @@ where
         let has_room = running.tasks.len() < REQUESTS_MAX && !outgoing.is_clogged();
         tokio::select! {
             biased;
+            flushed = writer.flush() => flushed?,
             Some(ended) = running.tasks.join_next() => running.record(ended),
             frame = incoming.next(), if has_room => {
                 let DirectFrame { kind, id, body } = frame?;
@@ -81,10 +84,9 @@ where
                     other => return Err(CloseReason::Frame(format!("{other:?} is not for the one who answers"))),
                 }
             }
-            flushed = outgoing.flush() => flushed?,
             () = end.cancelled(), if !is_leaving => {
                 is_leaving = true;
-                outgoing.send(bare(FrameKind::Leaving, 0))?;
+                outgoing.send(bare(FrameKind::Leaving, 0));
             }
             () = tokio::time::sleep(FAREWELL_MAX), if is_leaving && running.tasks.is_empty() => {
                 return Err(CloseReason::Closed);
@@ -96,7 +98,7 @@ where
 /// Admits the same callers as the peer port.
 async fn welcome(
     incoming: &mut FrameReader,
-    outgoing: &FrameWriter,
+    writer: &mut FrameWriter,
     own: PeerIdentity,
 ) -> Result<(), CloseReason> {
     incoming.expect(&FORWARDING_MARK).await?;
@@ -107,7 +109,7 @@ async fn welcome(
     let hello = ForwardHello::decode(body).map_err(|error| CloseReason::Frame(error.to_string()))?;
     let (from, to) = (hello.from.to_string(), hello.to.to_string());
     match own.check_caller(&hello.cluster_id, &from, &to) {
-        Ok(()) => Ok(outgoing.send(bare(FrameKind::Welcome, 0))?),
+        Ok(()) => Ok(writer.send_now(bare(FrameKind::Welcome, 0)).await?),
         Err(status) => {
             let text = status.message().to_owned();
             let refusal = starling_proto::peer::ForwardRefusal {
@@ -115,7 +117,7 @@ async fn welcome(
                 text: text.clone(),
                 ..Default::default()
             };
-            outgoing.send(framed(FrameKind::Refusal, 0, &refusal))?;
+            writer.send_now(framed(FrameKind::Refusal, 0, &refusal)).await?;
             Err(CloseReason::Frame(text))
         }
     }
@@ -158,7 +160,7 @@ impl Running {
 
 /// Sends exactly one answer to a request, even if its task fails.
 struct Reply {
-    outgoing: Arc<FrameWriter>,
+    outgoing: Arc<FrameQueue>,
     id: u64,
     is_sent: bool,
 }
@@ -177,8 +179,7 @@ impl Reply {
             ))),
         });
         let frame = answer.unwrap_or_else(|error| framed(FrameKind::Refusal, self.id, &to_refusal(&error)));
-        // The reader sees the same error, and ends the connection.
-        let _ = self.outgoing.send(frame);
+        self.outgoing.send(frame);
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use starling_domain::{ClusterId, NodeId, Ordinal, Principal};
 use starling_engine::InferError;
@@ -14,6 +15,8 @@ use starling_proto::inference::ModelInferRequest;
 use starling_proto::peer::ForwardRequest;
 use starling_proto::peer::ForwardResponse;
 use starling_raft::peers::PeerIdentity;
+use starling_raft::peers::secret::ClusterSecret;
+use starling_raft::peers::tls::PeerTls;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
@@ -30,12 +33,17 @@ use crate::versions::testing::{PATIENCE, eventually};
 
 const ASKED: u64 = 8;
 
+fn with_and_without_secret() -> [PeerTls; 2] {
+    [PeerTls::new(&[ClusterSecret::generate()], true).unwrap(), PeerTls::default()]
+}
+
 fn identity(cluster_id: u128, node_id: u64) -> PeerIdentity {
     PeerIdentity { cluster_id: ClusterId::new(Uuid::from_u128(cluster_id)), node_id: NodeId::new(node_id) }
 }
 
 /// Starts a node that answers each connection with `answer` until `end` is cancelled.
 async fn node<A>(
+    tls: &PeerTls,
     answer: impl Fn(ForwardRequest) -> A + Clone + Send + Sync + 'static,
     end: &CancellationToken,
 ) -> String
@@ -45,21 +53,27 @@ where
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let end = end.clone();
+    let tls = tls.clone();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(serve(stream, identity(1, ASKED), answer.clone(), end.clone()));
+            tokio::spawn(serve(
+                tls.accept(stream).await.unwrap(),
+                identity(1, ASKED),
+                answer.clone(),
+                end.clone(),
+            ));
         }
     });
     address
 }
 
 /// Opens a connection. The task returns the reason when it ends.
-async fn open(address: &str) -> (Arc<DirectClient>, JoinHandle<String>) {
-    let opened = DirectClient::open(address, identity(1, 7), NodeId::new(ASKED)).await;
-    let (asking, mut incoming) = opened.unwrap();
+async fn open(address: &str, tls: &PeerTls) -> (Arc<DirectClient>, JoinHandle<String>) {
+    let opened = DirectClient::open(address, tls, identity(1, 7), NodeId::new(ASKED)).await;
+    let (asking, mut connection) = opened.unwrap();
     let kept = Arc::clone(&asking);
     let over = tokio::spawn(async move {
-        let over = kept.run(&mut incoming).await;
+        let over = kept.run(&mut connection).await;
         kept.end(&over);
         over.to_string()
     });
@@ -117,72 +131,85 @@ async fn echo(request: ForwardRequest) -> Result<ForwardResponse, InferError> {
 
 #[tokio::test]
 async fn many_requests_share_a_connection_and_each_gets_its_own_answer() {
-    let address = node(echo, &CancellationToken::new()).await;
-    let (asking, _over) = open(&address).await;
-    let large: &'static [u8] = vec![9; REQUEST_BYTES_MAX - 1_000].leak();
-    let senders: Vec<Sender> = [&b"a"[..], b"bb", large, b"", b"ccc"].into_iter().map(Sender::new).collect();
-    let answers = futures::future::join_all(senders.iter().map(|sender| sender.answer(&asking))).await;
-    for (sender, answer) in senders.iter().zip(answers) {
-        assert_eq!(answer.unwrap().raw_output_contents, sender.request.raw_input_contents);
+    for tls in &with_and_without_secret() {
+        let address = node(tls, echo, &CancellationToken::new()).await;
+        let (asking, _over) = open(&address, tls).await;
+        let large: &'static [u8] = vec![9; REQUEST_BYTES_MAX - 1_000].leak();
+        let senders: Vec<Sender> =
+            [&b"a"[..], b"bb", large, b"", b"ccc"].into_iter().map(Sender::new).collect();
+        let answers = futures::future::join_all(senders.iter().map(|sender| sender.answer(&asking))).await;
+        for (sender, answer) in senders.iter().zip(answers) {
+            assert_eq!(answer.unwrap().raw_output_contents, sender.request.raw_input_contents);
+        }
     }
 }
 
 #[tokio::test]
 async fn a_request_that_is_too_large_and_one_too_many_are_not_taken() {
-    let never = |_| std::future::pending::<Result<ForwardResponse, InferError>>();
-    let address = node(never, &CancellationToken::new()).await;
-    let (asking, _over) = open(&address).await;
-    assert!(Sender::new(vec![0; REQUEST_BYTES_MAX].leak()).ask(&asking).is_none());
-    let small = Sender::new(b"a");
-    let pending: Vec<_> = std::iter::from_fn(|| small.ask(&asking)).take(1_000).collect();
-    assert_eq!(pending.len(), super::REQUESTS_MAX);
-    drop(pending);
-    assert!(small.ask(&asking).is_some());
+    for tls in &with_and_without_secret() {
+        let never = |_| std::future::pending::<Result<ForwardResponse, InferError>>();
+        let address = node(tls, never, &CancellationToken::new()).await;
+        let (asking, _over) = open(&address, tls).await;
+        assert!(Sender::new(vec![0; REQUEST_BYTES_MAX].leak()).ask(&asking).is_none());
+        let small = Sender::new(b"a");
+        let pending: Vec<_> = std::iter::from_fn(|| small.ask(&asking)).take(1_000).collect();
+        assert_eq!(pending.len(), super::REQUESTS_MAX);
+        drop(pending);
+        assert!(small.ask(&asking).is_some());
+    }
 }
 
 #[tokio::test]
 async fn a_refusal_arrives_as_it_was_sent() {
-    let refuse = |_| async {
-        Err(InferError::Overloaded {
-            reason: Overload::QueueTime,
-            text: "too many".into(),
-            retry_after: Duration::from_millis(250),
-        })
-    };
-    let address = node(refuse, &CancellationToken::new()).await;
-    let (asking, _over) = open(&address).await;
-    match Sender::new(b"a").answer(&asking).await.unwrap_err() {
-        InferError::Overloaded { reason, retry_after, .. } => {
-            assert_eq!((reason, retry_after), (Overload::QueueTime, Duration::from_millis(250)));
+    for tls in &with_and_without_secret() {
+        let refuse = |_| async {
+            Err(InferError::Overloaded {
+                reason: Overload::QueueTime,
+                text: "too many".into(),
+                retry_after: Duration::from_millis(250),
+            })
+        };
+        let address = node(tls, refuse, &CancellationToken::new()).await;
+        let (asking, _over) = open(&address, tls).await;
+        match Sender::new(b"a").answer(&asking).await.unwrap_err() {
+            InferError::Overloaded { reason, retry_after, .. } => {
+                assert_eq!((reason, retry_after), (Overload::QueueTime, Duration::from_millis(250)));
+            }
+            other => panic!("{other:?}"),
         }
-        other => panic!("{other:?}"),
     }
 }
 
 #[tokio::test]
 async fn a_stranger_is_refused_before_it_can_ask() {
-    let address = node(echo, &CancellationToken::new()).await;
-    let refused = |own, to| {
-        let address = address.clone();
-        async move {
-            match DirectClient::open(&address, own, NodeId::new(to)).await.err().unwrap() {
-                CloseReason::Refused(reason) => reason,
-                other => panic!("{other:?}"),
+    for tls in &with_and_without_secret() {
+        let address = node(tls, echo, &CancellationToken::new()).await;
+        let refused = |own, to| {
+            let address = address.clone();
+            async move {
+                match DirectClient::open(&address, tls, own, NodeId::new(to)).await.err().unwrap() {
+                    CloseReason::Refused(reason) => reason,
+                    other => panic!("{other:?}"),
+                }
             }
-        }
-    };
-    assert!(refused(identity(2, 7), ASKED).await.contains("cluster 00000000-0000-0000-0000-000000000002"));
-    assert!(refused(identity(1, ASKED), ASKED).await.starts_with("two nodes have the id 8"));
-    assert!(refused(identity(1, 7), 9).await.contains("addressed to node 9"));
+        };
+        assert!(
+            refused(identity(2, 7), ASKED).await.contains("cluster 00000000-0000-0000-0000-000000000002")
+        );
+        assert!(refused(identity(1, ASKED), ASKED).await.starts_with("two nodes have the id 8"));
+        assert!(refused(identity(1, 7), 9).await.contains("addressed to node 9"));
+    }
 }
 
 #[tokio::test]
 async fn a_server_that_does_not_know_the_way_is_found_out() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    tokio::spawn(async move { while listener.accept().await.is_ok() {} });
-    let over = DirectClient::open(&address, identity(1, 7), NodeId::new(ASKED)).await.err().unwrap();
-    assert!(matches!(over, CloseReason::Closed | CloseReason::Io(_)), "{over:?}");
+    for tls in &with_and_without_secret() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        tokio::spawn(async move { while listener.accept().await.is_ok() {} });
+        let over = DirectClient::open(&address, tls, identity(1, 7), NodeId::new(ASKED)).await.err().unwrap();
+        assert!(matches!(over, CloseReason::Closed | CloseReason::Io(_)), "{over:?}");
+    }
 }
 
 /// Counts the requests in progress.
@@ -219,73 +246,108 @@ fn echo_when_let(
 
 #[tokio::test]
 async fn a_request_that_is_dropped_is_cancelled_at_the_peer_and_the_others_go_on() {
-    let (inside, may_answer) = (Arc::new(AtomicUsize::new(0)), Arc::new(Semaphore::new(0)));
-    let answer = echo_when_let(&inside, &may_answer);
-    let address = node(answer, &CancellationToken::new()).await;
-    let (asking, _over) = open(&address).await;
-    let sender = Sender::new(b"a");
-    let (first, second) = (sender.ask(&asking).unwrap(), sender.ask(&asking).unwrap());
-    eventually("both run at the peer", || inside.load(SeqCst) == 2).await;
-    drop(first);
-    eventually("the peer has stopped one", || inside.load(SeqCst) == 1).await;
-    may_answer.add_permits(1);
-    tokio::time::timeout(PATIENCE, second.answer()).await.unwrap().unwrap();
+    for tls in &with_and_without_secret() {
+        let (inside, may_answer) = (Arc::new(AtomicUsize::new(0)), Arc::new(Semaphore::new(0)));
+        let answer = echo_when_let(&inside, &may_answer);
+        let address = node(tls, answer, &CancellationToken::new()).await;
+        let (asking, _over) = open(&address, tls).await;
+        let sender = Sender::new(b"a");
+        let (first, second) = (sender.ask(&asking).unwrap(), sender.ask(&asking).unwrap());
+        eventually("both run at the peer", || inside.load(SeqCst) == 2).await;
+        drop(first);
+        eventually("the peer has stopped one", || inside.load(SeqCst) == 1).await;
+        may_answer.add_permits(1);
+        tokio::time::timeout(PATIENCE, second.answer()).await.unwrap().unwrap();
+    }
 }
 
 #[tokio::test]
 async fn a_peer_that_dies_ends_the_wait_at_once() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    let inside = Arc::new(AtomicUsize::new(0));
-    let count = Arc::clone(&inside);
-    let victim = tokio::spawn(async move {
-        let (stream, _) = listener.accept().await.unwrap();
-        let never = |_| {
-            let here = Inside::enter(&count);
-            async move {
-                let _here = here;
-                std::future::pending::<Result<ForwardResponse, InferError>>().await
-            }
-        };
-        serve(stream, identity(1, ASKED), never, CancellationToken::new()).await;
-    });
-    let (asking, over) = open(&address).await;
-    let pending = Sender::new(b"a").ask(&asking).unwrap();
-    eventually("it runs at the peer", || inside.load(SeqCst) == 1).await;
-    victim.abort();
-    let error = tokio::time::timeout(PATIENCE, pending.answer()).await.unwrap().unwrap_err();
-    assert!(matches!(error, InferError::Unavailable(_)), "{error:?}");
-    tokio::time::timeout(PATIENCE, over).await.unwrap().unwrap();
-    assert!(asking.is_over() && Sender::new(b"a").ask(&asking).is_none());
+    for tls in &with_and_without_secret() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let inside = Arc::new(AtomicUsize::new(0));
+        let count = Arc::clone(&inside);
+        let keys = tls.clone();
+        let victim = tokio::spawn(async move {
+            let (stream, _) = listener.accept().await.unwrap();
+            let never = |_| {
+                let here = Inside::enter(&count);
+                async move {
+                    let _here = here;
+                    std::future::pending::<Result<ForwardResponse, InferError>>().await
+                }
+            };
+            serve(keys.accept(stream).await.unwrap(), identity(1, ASKED), never, CancellationToken::new())
+                .await;
+        });
+        let (asking, over) = open(&address, tls).await;
+        let pending = Sender::new(b"a").ask(&asking).unwrap();
+        eventually("it runs at the peer", || inside.load(SeqCst) == 1).await;
+        victim.abort();
+        let error = tokio::time::timeout(PATIENCE, pending.answer()).await.unwrap().unwrap_err();
+        assert!(matches!(error, InferError::Unavailable(_)), "{error:?}");
+        tokio::time::timeout(PATIENCE, over).await.unwrap().unwrap();
+        assert!(asking.is_over() && Sender::new(b"a").ask(&asking).is_none());
+    }
 }
 
 #[tokio::test]
 async fn a_panic_at_the_peer_is_a_refusal_of_that_request_only() {
-    let answer = |request: ForwardRequest| async {
-        if request.request.as_ref().unwrap().raw_input_contents[0].is_empty() {
-            panic!("on purpose");
-        }
-        echo(request).await
-    };
-    let address = node(answer, &CancellationToken::new()).await;
-    let (asking, _over) = open(&address).await;
-    assert!(Sender::new(b"").answer(&asking).await.is_err());
-    Sender::new(b"a").answer(&asking).await.unwrap();
+    for tls in &with_and_without_secret() {
+        let answer = |request: ForwardRequest| async {
+            if request.request.as_ref().unwrap().raw_input_contents[0].is_empty() {
+                panic!("on purpose");
+            }
+            echo(request).await
+        };
+        let address = node(tls, answer, &CancellationToken::new()).await;
+        let (asking, _over) = open(&address, tls).await;
+        assert!(Sender::new(b"").answer(&asking).await.is_err());
+        Sender::new(b"a").answer(&asking).await.unwrap();
+    }
 }
 
 #[tokio::test]
 async fn a_node_that_leaves_answers_what_it_has_and_takes_nothing_new() {
-    let (inside, may_answer) = (Arc::new(AtomicUsize::new(0)), Arc::new(Semaphore::new(0)));
-    let answer = echo_when_let(&inside, &may_answer);
-    let end = CancellationToken::new();
-    let address = node(answer, &end).await;
-    let (asking, over) = open(&address).await;
-    let pending = Sender::new(b"a").ask(&asking).unwrap();
-    eventually("it runs at the peer", || inside.load(SeqCst) == 1).await;
-    end.cancel();
-    eventually("this side has heard it", || asking.is_over()).await;
-    assert!(Sender::new(b"b").ask(&asking).is_none());
-    may_answer.add_permits(1);
-    tokio::time::timeout(PATIENCE, pending.answer()).await.unwrap().unwrap();
-    tokio::time::timeout(PATIENCE, over).await.expect("the connection must end").unwrap();
+    for tls in &with_and_without_secret() {
+        let (inside, may_answer) = (Arc::new(AtomicUsize::new(0)), Arc::new(Semaphore::new(0)));
+        let answer = echo_when_let(&inside, &may_answer);
+        let end = CancellationToken::new();
+        let address = node(tls, answer, &end).await;
+        let (asking, over) = open(&address, tls).await;
+        let pending = Sender::new(b"a").ask(&asking).unwrap();
+        eventually("it runs at the peer", || inside.load(SeqCst) == 1).await;
+        end.cancel();
+        eventually("this side has heard it", || asking.is_over()).await;
+        assert!(Sender::new(b"b").ask(&asking).is_none());
+        may_answer.add_permits(1);
+        tokio::time::timeout(PATIENCE, pending.answer()).await.unwrap().unwrap();
+        tokio::time::timeout(PATIENCE, over).await.expect("the connection must end").unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_large_answer_that_is_read_late_arrives_whole() {
+    for tls in &with_and_without_secret() {
+        let contents = Bytes::from(vec![7; 12 << 20]);
+        let answer =
+            ForwardResponse { raw_output_contents: vec![contents.clone()], ..ForwardResponse::default() };
+        let answered = Arc::new(AtomicUsize::new(0));
+        let count = Arc::clone(&answered);
+        let large = move |_| {
+            count.fetch_add(1, SeqCst);
+            std::future::ready(Ok(answer.clone()))
+        };
+        let address = node(tls, large, &CancellationToken::new()).await;
+        let (client, mut connection) =
+            DirectClient::open(&address, tls, identity(1, 7), NodeId::new(ASKED)).await.unwrap();
+        let pending = Sender::new(b"a").ask(&client).unwrap();
+        // One poll sends the request. The answer then fills the socket's buffers.
+        assert!(client.run(&mut connection).now_or_never().is_none());
+        eventually("the peer has answered", || answered.load(SeqCst) == 1).await;
+        tokio::spawn(async move { client.run(&mut connection).await });
+        let arrived = tokio::time::timeout(PATIENCE, pending.answer()).await.unwrap().unwrap();
+        assert!(arrived.raw_output_contents == [contents]);
+    }
 }
