@@ -2,11 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::run::Run;
-use super::{Job, Write};
+use jiff::{SignedDuration, Timestamp};
+
+use super::run::{Run, format_time};
+use super::{Job, Write, cron};
 
 /// Most missing periods of a job that the log keeps.
 const MISSING_MAX: usize = 100;
+/// Most scheduled times that are searched for skipped periods. More than the hours of a year.
+const SEARCHED_MAX: usize = 10_000;
 /// Placeholders with the form of their period, the finest first.
 const FORMS: [(&str, &str); 6] = [
     ("{hour}", "{date}T{hour}"),
@@ -59,9 +63,41 @@ impl MissingPeriod<'_> {
     }
 }
 
+/// Whether a period stays without its output unless it has a run of its own.
+fn has_periods(job: &Job) -> bool {
+    !job.is_stream() && !job.only_new && form(job).is_some()
+}
+
+/// One scheduled time in `(after, until]` for each of the newest periods that have none of `runs`, the oldest first.
+pub(super) fn without_run<'a>(
+    job: &Job,
+    runs: impl Iterator<Item = &'a Run>,
+    after: Timestamp,
+    mut until: Timestamp,
+) -> Vec<Timestamp> {
+    if !has_periods(job) {
+        return Vec::new();
+    }
+    let mut periods = BTreeSet::from_iter(runs.map(|run| period_of(job, run)));
+    let scheduled = std::iter::from_fn(|| {
+        let at = cron::due(job, after, until).latest?;
+        let run = Run { at: format_time(at), ..Run::default() };
+        let period = period_of(job, &run);
+        // A period that is no instant includes the earlier minutes of the hour.
+        let minutes = if period == run.at { 0 } else { at.to_zoned(job.zone()).minute() };
+        until = at.checked_sub(SignedDuration::from_secs(60 * i64::from(minutes) + 1)).ok()?;
+        Some((at, period))
+    });
+    let skipped =
+        scheduled.take(SEARCHED_MAX).filter_map(|(at, period)| periods.insert(period).then_some(at));
+    let mut times = Vec::from_iter(skipped.take(MISSING_MAX));
+    times.reverse();
+    times
+}
+
 /// Takes the ids and runs, the oldest first. Returns the newest periods, the oldest first.
 pub fn missing<'a>(job: &Job, runs: impl Iterator<Item = (&'a str, &'a Run)>) -> Vec<MissingPeriod<'a>> {
-    if job.is_stream() || job.only_new || form(job).is_none() {
+    if !has_periods(job) {
         return Vec::new();
     }
     let newest = BTreeMap::from_iter(runs.map(|(id, run)| (period_of(job, run), (id, run))));

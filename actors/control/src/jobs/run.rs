@@ -20,6 +20,8 @@ pub const RUNS_KEPT: usize = 10;
 
 /// Follows the principal in `why`. The Raft log has it as the only sign that a person has cancelled a run.
 pub const CANCELLED_IT: &str = " cancelled it";
+/// Begins the `why` of a cancelled run that only records a period which the schedule has skipped.
+pub(super) const SKIPPED: &str = "it was skipped";
 /// Name of the detail that holds a [`BegunStream`].
 const BEGUN: &str = "begun";
 
@@ -127,6 +129,10 @@ impl Run {
     /// Whether the run has ended without its output.
     pub fn has_failed(&self) -> bool {
         matches!(self.state, RunStage::Failed | RunStage::Cancelled)
+    }
+
+    pub(super) fn is_skipped(&self) -> bool {
+        self.state == RunStage::Cancelled && self.why.starts_with(SKIPPED)
     }
 
     /// Whether a person has cancelled the run.

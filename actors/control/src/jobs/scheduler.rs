@@ -12,10 +12,10 @@ use starling_domain::{FeatureLevel, LogIndex, Resource};
 use super::cron::{self, DueRuns};
 use super::logged_attempts::TOKENS;
 use super::run::{
-    Assignee, Partition, RUNS_KEPT, Run, RunStage, StoredPartition, StoredRun, UnknownCategories, active_run,
-    delete_detail, format_time, next_id, partition_name, run_name, runs_of, set_detail,
+    Assignee, Partition, RUNS_KEPT, Run, RunStage, SKIPPED, StoredPartition, StoredRun, UnknownCategories,
+    active_run, delete_detail, format_time, id_after, next_id, partition_name, run_name, runs_of, set_detail,
 };
-use super::{IfRunning, Job, covers, periods, successor};
+use super::{IfMissed, IfRunning, Job, covers, periods, successor};
 
 /// Number of tries for one piece of work.
 const TRIES_MAX: u32 = 5;
@@ -211,6 +211,7 @@ fn scheduled_runs(parsed: &ParsedJob, now: SchedulerTime) -> Vec<DetailUpdate> {
     // A backfill neither takes the place of the scheduled run, nor is cancelled by it.
     let going =
         Vec::from_iter(runs.iter().filter(|run| !run.run.state.is_over() && run.run.asked.is_empty()));
+    let mut due = Some(Run { at: format_time(at), is_dated: true, ..Run::default() });
     match job.if_running {
         IfRunning::Skip if !going.is_empty() => return updates,
         IfRunning::Cancel => {
@@ -220,12 +221,31 @@ fn scheduled_runs(parsed: &ParsedJob, now: SchedulerTime) -> Vec<DetailUpdate> {
         }
         // A waiting run will find all files, unless each run reads the files of its own time.
         _ if going.len() >= if job.names_its_time() { RUNS_OF_TIMES_MAX } else { RUNS_WAITING_MAX } => {
-            return updates;
+            due = None
         }
         _ => {}
     }
-    let run = Run { at: format_time(at), is_dated: true, ..Run::default() };
-    updates.push(set_detail(resource, run_name(&next_id(runs, at)), LogIndex::default(), &run));
+    let skipped_run = |time: Timestamp| {
+        let cause = if time == at { "too many runs were waiting" } else { "the cluster was unavailable" };
+        Run {
+            state: RunStage::Cancelled,
+            at: format_time(time),
+            is_dated: true,
+            ended: format_time(now.wall),
+            why: format!("{SKIPPED}, because {cause}"),
+            ..Run::default()
+        }
+    };
+    let mut skipped = periods::without_run(job, runs.iter().map(|it| &it.run).chain(&due), last, at);
+    skipped.retain(|time| *time == at || job.if_missed == IfMissed::Run);
+    let mut last_id = runs.last().map(|run| run.id.clone());
+    for (time, run) in
+        skipped.into_iter().map(|time| (time, skipped_run(time))).chain(due.map(|run| (at, run)))
+    {
+        let id = id_after(last_id.as_deref(), time);
+        updates.push(set_detail(resource, run_name(&id), LogIndex::default(), &run));
+        last_id = Some(id);
+    }
     updates
 }
 

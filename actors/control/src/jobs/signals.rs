@@ -38,7 +38,9 @@ fn subject(job: &Resource) -> ObjectRef {
 fn failed_jobs(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let failed = |job: &Arc<Resource>| {
         let runs = runs_of(job);
-        let ended = Vec::from_iter(runs.iter().map(|stored| &stored.run).filter(|run| run.state.is_over()));
+        let ended = Vec::from_iter(
+            runs.iter().map(|stored| &stored.run).filter(|run| run.state.is_over() && !run.is_skipped()),
+        );
         // The success of another date does not make up for a date of a backfill.
         let still_counts = |run: &Run, later: &[&Run]| {
             let is_recent =

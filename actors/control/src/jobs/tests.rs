@@ -405,6 +405,51 @@ fn a_schedule_starts_each_run_once_and_old_ones_are_forgotten() {
     assert_eq!(log.look(), 0);
 }
 
+fn dated_log(more: &str) -> Log {
+    let mut log =
+        Log::new(&format!(r#"{{"model": "m", "from": "/data/{{date}}/", "to": "/data/out/", {more}}}"#), &[]);
+    log.look();
+    log
+}
+
+fn missing_periods(log: &Log) -> Vec<String> {
+    let runs = runs_of(&log.job);
+    let missing = super::periods::missing(&job(&log.spec), runs.iter().map(|it| (it.id.as_str(), &it.run)));
+    missing.into_iter().map(|it| it.period).collect()
+}
+
+#[test]
+fn the_dates_of_an_outage_are_missing_and_only_the_last_one_is_scored() {
+    for (more, days, count, newest) in [
+        (r#""schedule": "0 2 * * *""#, 3, 2, Some("2026-12-23")),
+        (r#""schedule": "* * * * *""#, 3, 3, Some("2026-12-23")),
+        (r#""schedule": "0 2 * * *""#, 365, 100, Some("2027-12-20")),
+        (r#""schedule": "0 2 * * *", "ifMissed": "skip""#, 3, 0, None),
+        (r#""schedule": "0 2 * * *", "onlyNew": true"#, 3, 0, None),
+    ] {
+        let mut log = dated_log(more);
+        log.seconds = days * 86_400;
+        log.look();
+        assert_eq!(log.look(), 0);
+        let missing = missing_periods(&log);
+        assert_eq!((missing.len(), missing.last().map(String::as_str)), (count, newest), "{more}");
+        let stages = Vec::from_iter(runs_of(&log.job).iter().map(|it| it.run.state));
+        assert_eq!(stages, [vec![RunStage::Cancelled; count], vec![RunStage::Waiting]].concat());
+    }
+}
+
+#[test]
+fn a_date_that_finds_the_queue_full_is_missing_unless_the_job_skips_it() {
+    for (more, expected) in [("", &["2027-04-01"][..]), (r#", "ifRunning": "skip""#, &[])] {
+        let mut log = dated_log(&format!(r#""schedule": "0 2 * * *"{more}"#));
+        for _ in 0..101 {
+            log.seconds += 86_400;
+            log.look();
+        }
+        assert_eq!(missing_periods(&log), expected);
+    }
+}
+
 #[test]
 fn a_run_that_is_started_too_late_comes_after_those_that_began_meanwhile() {
     let mut log = Log::new(SPEC, &[1]);
