@@ -20,6 +20,7 @@ use starling_reason::Reason;
 use url::Url;
 
 use super::delta_commit::{self, UncommittedFiles};
+use super::delta_features::{WritableSnapshot, has_change_feed, unsupported_in_use};
 use super::partition::{PartitionBinding, unfit_value};
 use super::staged::RunKey;
 use super::{IfExists, SinkTarget};
@@ -68,7 +69,7 @@ impl DeltaSink {
                 let columns = snapshot.schema().fields().cloned().collect();
                 (RecordBatchWriter::for_table(table).map_err(wrong)?, places, columns)
             }
-            (Some(_), Err(error)) if !target.replaces_all() => return Err(error),
+            (Some((table, _)), Err(error)) if keeps_columns(table, target) => return Err(error),
             _ => {
                 // A column that can stay keeps its comment and its constraints.
                 let stays = |field: &FieldRef| {
@@ -181,10 +182,10 @@ pub(super) async fn writable(folder: &Folder, target: &SinkTarget) -> Result<Opt
     let actions = if target.existing == Some(IfExists::Replace) { vec![removed] } else { Vec::new() };
     let operation = DeltaOperation::Write { mode: SaveMode::Append, partition_by: None, predicate: None };
     PROTOCOL
-        .can_commit(snapshot, &actions, &operation)
-        .map_err(|error| RowsError::rejected(&folder.name, unwritable(&error)))?;
-    if snapshot.metadata().schema_string().contains("\"delta.invariants\"") {
-        return Err(RowsError::rejected(&folder.name, cannot_keep("invariants")));
+        .can_commit(&WritableSnapshot::new(snapshot.snapshot()), &actions, &operation)
+        .map_err(|error| RowsError::file(&folder.name, unwritable(&error)))?;
+    if let Some(feature) = unsupported_in_use(snapshot.metadata()) {
+        return Err(RowsError::file(&folder.name, cannot_keep(feature)));
     }
     let problem = partition_problem(
         &snapshot.snapshot().arrow_schema(),
@@ -218,6 +219,11 @@ fn partition_problem(table: &Schema, columns: &[String], target: &SinkTarget) ->
         _ => Some(format!("the address names a partition by '{name}', but the table {has}")),
     };
     target.partition().0.iter().enumerate().find_map(problem)
+}
+
+/// Only the replacement of all rows may change the columns, and readers of a change data feed cannot follow that.
+pub(super) fn keeps_columns(table: &DeltaTable, target: &SinkTarget) -> bool {
+    !target.replaces_all() || has_change_feed(table)
 }
 
 pub(super) fn schema_of(table: &DeltaTable) -> Option<SchemaRef> {
@@ -257,17 +263,17 @@ fn cannot_keep(features: &str) -> String {
     )
 }
 
-fn unwritable(error: &TransactionError) -> String {
+fn unwritable(error: &TransactionError) -> Reason {
     match error {
         TransactionError::UnsupportedTableFeatures(features) => {
             let mut names: Vec<String> = features.iter().map(ToString::to_string).collect();
             names.sort();
-            cannot_keep(&names.join(", "))
+            cannot_keep(&names.join(", ")).into()
         }
         TransactionError::DeltaTableAppendOnly => {
-            "the table keeps its rows (delta.appendOnly); --write append adds to them".to_owned()
+            "the table keeps its rows (delta.appendOnly); --write append adds to them".into()
         }
-        other => other.to_string(),
+        other => Reason::quoting("the Delta table cannot be written to", other),
     }
 }
 
@@ -420,7 +426,7 @@ pub(crate) mod tests {
     use std::fs;
     use std::path::Path;
 
-    use datafusion::arrow::array::{ArrayRef, FixedSizeListArray, StringArray};
+    use datafusion::arrow::array::{ArrayRef, FixedSizeListArray, Int64Array, StringArray};
     use datafusion::arrow::datatypes::{Field, Float32Type};
 
     use super::*;
@@ -466,14 +472,13 @@ pub(crate) mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_table_with_features_that_cannot_be_kept_is_refused_before_anything_is_scored() {
         let folder = tempfile::tempdir().unwrap();
-        let protocol =
-            r#"{"minReaderVersion":1,"minWriterVersion":7,"writerFeatures":["appendOnly","invariants"]}"#;
+        let protocol = r#"{"minReaderVersion":1,"minWriterVersion":7,"writerFeatures":["invariants","identityColumns"]}"#;
         make_table(folder.path(), protocol, "{}", "{}");
         let target = SinkTarget::parse(&folder.path().display().to_string(), None, None).unwrap();
         let schema = Arc::new(Schema::new(vec![Field::new("id", DataType::Int64, true)]));
-        let expected = "Delta tables with invariants cannot be written to; write to a folder of Parquet files, and load them with the tool that made the table";
+        let expected = "Delta tables with identityColumns cannot be written to; write to a folder of Parquet files, and load them with the tool that made the table";
         for refused in [require_free(&target).await, Sink::open(&target, schema).await.map(drop)] {
-            let refused = refused.unwrap_err().to_string();
+            let refused = refused.unwrap_err().reason().to_string();
             assert!(refused.ends_with(expected), "{refused}");
         }
     }
@@ -485,6 +490,50 @@ pub(crate) mod tests {
         make_table(folder.path(), r#"{"minReaderVersion":1,"minWriterVersion":2}"#, invariant, "{}");
         let target = SinkTarget::parse(&folder.path().display().to_string(), None, None).unwrap();
         assert!(require_free(&target).await.unwrap_err().to_string().contains("with invariants"));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn constraints_and_generated_columns_are_refused_by_name() {
+        for (of_column, properties, feature) in [
+            ("{}", r#"{"delta.constraints.positive":"id > 0"}"#, "with checkConstraints cannot"),
+            (r#"{"delta.generationExpression":"1"}"#, "{}", "with generatedColumns cannot"),
+        ] {
+            let folder = tempfile::tempdir().unwrap();
+            make_table(
+                folder.path(),
+                r#"{"minReaderVersion":1,"minWriterVersion":4}"#,
+                of_column,
+                properties,
+            );
+            let target = SinkTarget::parse(&folder.path().display().to_string(), None, None).unwrap();
+            assert!(require_free(&target).await.unwrap_err().reason().to_string().contains(feature));
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_table_with_a_change_feed_keeps_its_protocol_and_columns_across_a_checkpoint() {
+        for protocol in [
+            r#"{"minReaderVersion":1,"minWriterVersion":4}"#,
+            r#"{"minReaderVersion":1,"minWriterVersion":7,"writerFeatures":["changeDataFeed","invariants"]}"#,
+        ] {
+            let folder = tempfile::tempdir().unwrap();
+            let properties = r#"{"delta.enableChangeDataFeed":"true","delta.checkpointInterval":"2"}"#;
+            make_table(folder.path(), protocol, "{}", properties);
+            let to = folder.path().display().to_string();
+            let target = SinkTarget::parse(&to, None, Some(IfExists::Replace)).unwrap();
+            let rows = |name| {
+                RecordBatch::try_from_iter([(name, Arc::new(Int64Array::from(vec![1])) as ArrayRef)]).unwrap()
+            };
+            for _ in 0..3 {
+                let mut sink = Sink::open(&target, rows("id").schema()).await.unwrap();
+                sink.write(rows("id")).await.unwrap();
+                sink.finish().await.unwrap();
+            }
+            assert!(folder.path().join("_delta_log/_last_checkpoint").exists());
+            let table = open(&Folder::open(&to).unwrap()).await.unwrap().unwrap();
+            assert_eq!(serde_json::to_string(table.snapshot().unwrap().protocol()).unwrap(), protocol);
+            assert!(Sink::open(&target, rows("other").schema()).await.is_err());
+        }
     }
 
     #[test]

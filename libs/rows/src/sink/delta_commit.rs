@@ -10,6 +10,7 @@ use deltalake_core::protocol::{DeltaOperation, SaveMode};
 use deltalake_core::{DeltaTable, DeltaTableError};
 use serde::{Deserialize, Serialize};
 
+use super::delta_features::WritableSnapshot;
 use super::staged::RunKey;
 use super::{IfExists, SinkTarget, delta};
 use crate::RowsError;
@@ -52,7 +53,7 @@ impl UncommittedFiles {
                 && columns.iter().all(|it| file.partition_values.contains_key(it))
         };
         self.added.iter().all(has_partitions)
-            && (target.replaces_all()
+            && (!delta::keeps_columns(table, target)
                 || self.partition_by.is_none()
                 || self.has_columns_of(&snapshot.schema()))
     }
@@ -144,7 +145,7 @@ async fn try_to_commit(
             delta::files_in(table, target).iter().map(|file| Action::Remove(file.remove_action(true))),
         );
     }
-    if target.replaces_all() && !written.has_columns_of(&snapshot.schema()) {
+    if !delta::keeps_columns(table, target) && !written.has_columns_of(&snapshot.schema()) {
         let columns = StructType::try_new(written.columns.clone())?;
         actions.push(Action::Metadata(snapshot.metadata().clone().with_schema(&columns)?));
     }
@@ -154,5 +155,6 @@ async fn try_to_commit(
         predicate: target.partition().condition(str::to_owned).filter(|_| replaces),
     };
     let commit = CommitBuilder::from(properties).with_actions(actions);
-    commit.build(Some(snapshot.snapshot()), table.log_store(), operation).await.map(drop)
+    let writable = WritableSnapshot::new(snapshot.snapshot());
+    commit.build(Some(&writable), table.log_store(), operation).await.map(drop)
 }

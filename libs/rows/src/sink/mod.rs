@@ -5,6 +5,7 @@ mod avro_file;
 mod csv_text;
 pub(crate) mod delta;
 mod delta_commit;
+mod delta_features;
 mod encoder;
 mod existing_rows;
 mod file;
