@@ -113,6 +113,7 @@ impl BatchJob {
                 target.resolve(job.keep.as_deref().unwrap_or_default()).await?
             }
         };
+        let target = if request.has_output_types { target } else { target.with_plain_bad_rows() };
         let pairs = job.csv.pairs();
         let csv = CsvForm::of(pairs.iter().map(|(key, value)| (*key, value.as_str())));
         let csv = csv.map_err(|why| Failure(Permanent(format!("csv: {why}"))))?;

@@ -65,6 +65,8 @@ const BAD_ROWS_MAX: u64 = 1_000;
 const ON_OUTAGE_SINCE: FeatureLevel = FeatureLevel::new(16);
 /// From this level on, a plan holds its destination, and a run that needs a new plan gets a successor.
 pub const PARTITIONS_SINCE: FeatureLevel = FeatureLevel::new(18);
+/// From this level, a plan has the types of the output, and a table of bad rows has their partition.
+const OUTPUT_TYPES_SINCE: FeatureLevel = FeatureLevel::new(19);
 const CAPTURE_SINCE: FeatureLevel = FeatureLevel::new(14);
 
 /// Rows of files through a model into a folder or table.

@@ -72,6 +72,9 @@ pub struct WorkerRequest {
     /// Whether a node of an earlier release may score or commit a part of a new plan.
     #[serde(default)]
     pub has_older_nodes: bool,
+    /// Whether all nodes follow the output types in a plan, and know the partitions of bad rows.
+    #[serde(default)]
+    pub has_output_types: bool,
     pub task: WorkerTask,
 }
 

@@ -144,6 +144,7 @@ impl JobRunner {
         }
         // A job keeps its consumer group and its ledger across a restore, and a new job never gets those of another.
         let cluster = self.consensus.cluster_id_at(resource.uid).uuid().simple().to_string();
+        let level = self.consensus.applied().state.cluster.feature_level;
         Ok(WorkerRequest {
             spec,
             job: format!("{}-{}", &cluster[..8], resource.uid),
@@ -155,7 +156,8 @@ impl JobRunner {
             config: JobsConfig { python, ..config.clone() },
             log: None,
             begun: super::run::begun_stream(resource),
-            has_older_nodes: self.consensus.applied().state.cluster.feature_level < super::PARTITIONS_SINCE,
+            has_older_nodes: level < super::PARTITIONS_SINCE,
+            has_output_types: level >= super::OUTPUT_TYPES_SINCE,
             task,
         })
     }

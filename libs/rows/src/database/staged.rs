@@ -15,10 +15,12 @@ use super::open::{DbSession, Vendor};
 use super::{DatabaseAddress, postgresql, sql};
 use crate::RowsError;
 use crate::address::literal;
-use crate::sink::{IfExists, RunKey, as_json};
+use crate::sink::{IfExists, RunKey, SinkTarget, as_json};
 
 /// Table in the database that lists the committed runs.
 const RUNS: &str = "starling_runs";
+/// Column of the table of bad rows, with values such as `dt=2026-12-26/region=eu`.
+const PARTITION: &str = "partition";
 
 impl DatabaseAddress {
     /// Writes the rows of a piece to a table of its own, which replaces an earlier table of the same piece.
@@ -136,7 +138,7 @@ impl DatabaseAddress {
     /// Adds all pieces to the target in one transaction, which also records the run.
     pub(crate) fn commit(
         &self,
-        existing: Option<IfExists>,
+        target: &SinkTarget,
         run: &RunKey,
         pieces: &[String],
     ) -> Result<(), RowsError> {
@@ -154,10 +156,10 @@ impl DatabaseAddress {
         }
         if !self.has_run(&mut session, &runs, run)? {
             let is_new = !self.has_table(&session, &self.table);
-            match self.try_to_commit(&mut session, existing, run, pieces) {
+            match self.try_to_commit(&mut session, target, run, pieces) {
                 // Another run has created the table at the same moment.
                 Err(_) if is_new && self.has_table(&session, &self.table) => {
-                    self.try_to_commit(&mut session, existing, run, pieces)?;
+                    self.try_to_commit(&mut session, target, run, pieces)?;
                 }
                 done => done?,
             }
@@ -203,10 +205,11 @@ impl DatabaseAddress {
     fn try_to_commit(
         &self,
         session: &mut DbSession,
-        existing: Option<IfExists>,
+        target: &SinkTarget,
         run: &RunKey,
         pieces: &[String],
     ) -> Result<(), RowsError> {
+        let existing = target.existing;
         self.require_no_rows(session, existing)?;
         let table = session.name(&self.table);
         // The schema is looked up before the transaction, because a statement that fails would end it.
@@ -217,9 +220,7 @@ impl DatabaseAddress {
         if known.is_none() {
             self.set_dimensions(session, &mut vectors, &pieces)?;
         }
-        let bad_rows = format!("{}_bad_rows", self.table);
-        let mut has_bad_rows = self.has_table(session, &bad_rows);
-        let (bad_rows, runs) = (session.name(&bad_rows), session.name(&self.beside(session, RUNS)));
+        let runs = session.name(&self.beside(session, RUNS));
         let mut statements = vec![format!("INSERT INTO {runs} VALUES ('{}', {})", run.job, run.number)];
         if known.is_some() && existing == Some(IfExists::Replace) {
             if session.vendor == Vendor::PostgreSql {
@@ -257,16 +258,8 @@ impl DatabaseAddress {
             }
             let (names, values) = (names.join(", "), values.join(", "));
             statements.push(format!("INSERT INTO {table} ({names}) SELECT {values} FROM {from}"));
-            let bad = bad_rows_of(piece);
-            if self.has_table(session, &bad) {
-                let bad = session.name(&bad);
-                if !has_bad_rows {
-                    statements.push(format!("CREATE TABLE {bad_rows} AS SELECT * FROM {bad} WHERE 1 = 0"));
-                    has_bad_rows = true;
-                }
-                statements.push(format!("INSERT INTO {bad_rows} SELECT * FROM {bad}"));
-            }
         }
+        statements.extend(self.bad_rows_statements(session, target, &pieces));
         let manual = |on: &str| OptionValue::String(on.to_owned());
         session
             .connection
@@ -282,6 +275,55 @@ impl DatabaseAddress {
         };
         let _ = session.connection.set_option(OptionConnection::AutoCommit, manual("true"));
         done
+    }
+
+    /// Deletes the bad rows that the run replaces, and adds those of the staged `pieces`.
+    fn bad_rows_statements(
+        &self,
+        session: &DbSession,
+        target: &SinkTarget,
+        pieces: &[String],
+    ) -> Vec<String> {
+        let table = format!("{}_bad_rows", self.table);
+        let known = self.schema(session, &table).ok();
+        let table = session.name(&table);
+        let has_column = |name: &str| known.as_ref().is_some_and(|it| it.index_of(name).is_ok());
+        let column = sql::quoted(PARTITION);
+        let segments = Vec::from_iter(
+            self.partition
+                .0
+                .iter()
+                .map(|(name, value)| format!("{name}={}", value.as_deref().unwrap_or_default())),
+        );
+        let mut statements = Vec::new();
+        // A table of the user may have the same name.
+        if target.existing == Some(IfExists::Replace) && has_column("place") && has_column("reason") {
+            let path = format!("('/' || {column} || '/')");
+            // LIKE would take `_` for a wildcard.
+            let contains = |segment: &String| {
+                format!("REPLACE({path}, {}, '') <> {path}", literal(&format!("/{segment}/")))
+            };
+            if segments.is_empty() {
+                statements.push(format!("DELETE FROM {table}"));
+            } else if has_column(PARTITION) {
+                let condition = Vec::from_iter(segments.iter().map(contains)).join(" AND ");
+                statements.push(format!("DELETE FROM {table} WHERE {condition}"));
+            }
+        }
+        let selected = if has_column(PARTITION) || known.is_none() && !target.has_plain_bad_rows() {
+            format!("*, CAST({} AS TEXT) AS {column}", literal(&segments.join("/")))
+        } else {
+            "*".to_owned()
+        };
+        let staged = pieces.iter().map(|piece| bad_rows_of(piece)).filter(|it| self.has_table(session, it));
+        for (index, from) in staged.enumerate() {
+            let query = format!("SELECT {selected} FROM {}", session.name(&from));
+            if index == 0 && known.is_none() {
+                statements.push(format!("CREATE TABLE {table} AS {query} WHERE 1 = 0"));
+            }
+            statements.push(format!("INSERT INTO {table} {query}"));
+        }
+        statements
     }
 
     /// Tables that earlier runs of the job have staged but not committed.

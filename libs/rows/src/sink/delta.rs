@@ -23,7 +23,7 @@ use super::delta_commit::{self, UncommittedFiles};
 use super::delta_features::{WritableSnapshot, has_change_feed, unsupported_in_use};
 use super::partition::{PartitionBinding, unfit_value};
 use super::staged::RunKey;
-use super::{IfExists, SinkTarget};
+use super::{IfExists, SinkTarget, bad_rows};
 use crate::RowsError;
 use crate::address::{PartitionValue, typed};
 use crate::storage::{self, Folder};
@@ -129,7 +129,9 @@ impl DeltaSink {
 
     pub(super) async fn finish(mut self) -> Result<(), RowsError> {
         let written = self.written().await?;
-        delta_commit::commit(&self.folder, &self.target, &written, None).await
+        let replaced = bad_rows::replaced(&self.folder, &self.target).await?;
+        delta_commit::commit(&self.folder, &self.target, &written, None).await?;
+        self.folder.remove(replaced).await
     }
 
     /// Closes the files. The table does not contain them before the commit.

@@ -11,7 +11,7 @@ use tempfile::NamedTempFile;
 use super::encoder::FileEncoder;
 use super::existing_rows::any_has_rows;
 use super::partition::{PartitionBinding, other_values_warning};
-use super::{IfExists, SinkFormat, SinkTarget};
+use super::{IfExists, SinkFormat, SinkTarget, bad_rows};
 use crate::RowsError;
 use crate::address::Partition;
 use crate::storage::Folder;
@@ -133,7 +133,9 @@ impl FolderSink {
         let empty = require_empty(&self.folder, self.existing, "").await?;
         self.is_new = false;
         let old = match self.existing {
-            Some(IfExists::Replace) => self.folder.answers().await?,
+            Some(IfExists::Replace) => {
+                [self.folder.answers().await?, bad_rows::all(&self.folder).await?].concat()
+            }
             _ => empty,
         };
         self.folder.remove(vec![DONE.to_owned()]).await?;

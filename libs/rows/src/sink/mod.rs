@@ -2,6 +2,7 @@
 //! output, readers see nothing before all rows are written.
 
 mod avro_file;
+mod bad_rows;
 mod csv_text;
 pub(crate) mod delta;
 mod delta_commit;

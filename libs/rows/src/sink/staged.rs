@@ -16,14 +16,13 @@ use super::delta::{self, DeltaSink};
 use super::delta_commit::{self, UncommittedFiles};
 use super::folder::{CurrentFile, DONE, require_empty};
 use super::partition::PartitionBinding;
-use super::{Destination, IfExists, SinkFormat, SinkTarget};
+use super::{Destination, IfExists, SinkFormat, SinkTarget, bad_rows};
 use crate::source::Selection;
 use crate::storage::Folder;
 use crate::{RowsError, database};
 
 /// Folder for uncommitted files. Readers such as Spark skip names that begin with `_`.
 const STAGING: &str = "_starling";
-const BAD_ROWS: &str = "_bad_rows";
 /// Number of batches that wait for the database.
 const BATCHES_AHEAD: usize = 4;
 /// Number of receipts kept for each job. A process that commits again after more runs than this is not
@@ -271,10 +270,17 @@ async fn is_committed(folder: &Folder, format: SinkFormat, run: &RunKey) -> Resu
 /// Commits all pieces. Does nothing if the run is committed already.
 pub async fn commit(target: &SinkTarget, run: &RunKey, pieces: &[String]) -> Result<(), RowsError> {
     if let Destination::Table(table) = &target.destination {
-        return block_in_place(|| table.commit(target.existing, run, pieces));
+        return block_in_place(|| table.commit(target, run, pieces));
     }
     let (target, folder, format) = opened(target).await?;
-    match (format, is_committed(&folder, format, run).await?) {
+    // The list is made before the run is committed, and only once, so it never has the files of later runs.
+    let replaced = bad_rows::replaced(&folder, &target).await?;
+    let list = run.staged("replaced-bad-rows");
+    let is_committed = is_committed(&folder, format, run).await?;
+    if !is_committed && !replaced.is_empty() {
+        folder.put_if_absent(&list, replaced.join("\n").into_bytes()).await?;
+    }
+    match (format, is_committed) {
         (SinkFormat::Delta, true) => {}
         (SinkFormat::Delta, false) => commit_table(&folder, &target, run, pieces).await?,
         (_, false) => commit_files(&folder, format, &target, run, pieces).await?,
@@ -282,9 +288,15 @@ pub async fn commit(target: &SinkTarget, run: &RunKey, pieces: &[String]) -> Res
         (_, true) if is_last_commit(&folder, run).await? => folder.put(DONE, Vec::new()).await?,
         (_, true) => {}
     }
+    if !replaced.is_empty()
+        && let Some(names) = folder.get(&list).await?
+    {
+        folder.remove(String::from_utf8_lossy(&names).lines().map(str::to_owned).collect()).await?;
+    }
     for piece in pieces {
-        let (from, to) = (run.staged(&format!("{piece}.bad")), format!("{BAD_ROWS}/{run}-{piece}.ndjson"));
-        folder.rename(&from, &to).await?;
+        folder
+            .rename(&run.staged(&format!("{piece}.bad")), &bad_rows::file_name(&target, run, piece))
+            .await?;
     }
     tidy(&folder, run).await
 }
@@ -459,6 +471,30 @@ mod tests {
         }
         values.sort_unstable();
         values
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_replacement_removes_the_bad_rows_of_its_date_and_a_late_commit_removes_none() {
+        for partition_by in [vec![], vec!["dt".to_owned()]] {
+            let folder = tempfile::tempdir().unwrap();
+            let root = folder.path().display();
+            let target = |day: &str| {
+                let target = SinkTarget::parse(&format!("{root}/dt={day}/"), None, Some(IfExists::Replace));
+                target.unwrap().partitioned_by(partition_by.clone()).unwrap()
+            };
+            let pieces = ["0".to_owned()];
+            let bad = tempfile::NamedTempFile::new().unwrap();
+            for (number, day) in [(1, "a,b"), (2, "a"), (3, "a,b")] {
+                stage(&target(day), &run(number), "0", &[number]).await;
+                fs::write(bad.path(), number.to_string()).unwrap();
+                stage_bad_rows(&target(day), &run(number), "0", bad.path()).await.unwrap();
+                commit(&target(day), &run(number), &pieces).await.unwrap();
+            }
+            commit(&target("a,b"), &run(1), &pieces).await.unwrap();
+            let files = glob::glob(&format!("{root}/**/*.ndjson")).unwrap();
+            let contents = BTreeSet::from_iter(files.map(|file| fs::read_to_string(file.unwrap()).unwrap()));
+            assert_eq!(Vec::from_iter(contents), ["2", "3"]);
+        }
     }
 
     #[test]

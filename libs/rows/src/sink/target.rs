@@ -45,7 +45,7 @@ pub struct SinkTarget {
     pub(super) destination: Destination,
     /// `None` if the format depends on what a folder holds, or for a database.
     pub(super) format: Option<SinkFormat>,
-    pub(super) existing: Option<IfExists>,
+    pub(crate) existing: Option<IfExists>,
     /// The partition columns of a Delta table that the run creates.
     pub(super) partition_by: Vec<String>,
     pub(super) placement: Placement,
@@ -57,6 +57,8 @@ pub(super) struct Placement {
     pub is_resolved: bool,
     /// Whether a node of an earlier release may write a piece or commit them.
     pub is_shared_with_older_nodes: bool,
+    /// Whether a node that knows no partitions of bad rows may commit a later run.
+    pub has_plain_bad_rows: bool,
     /// The rows that the run writes: a partition of a table, or the columns that Parquet files leave to their folders.
     pub partition: Partition,
     pub warning: Option<String>,
@@ -136,6 +138,16 @@ impl SinkTarget {
     pub fn with_older_nodes(mut self) -> Self {
         self.placement.is_shared_with_older_nodes = true;
         self
+    }
+
+    /// Creates a database's table of bad rows without the column `partition`, which older nodes would not fill.
+    pub fn with_plain_bad_rows(mut self) -> Self {
+        self.placement.has_plain_bad_rows = true;
+        self
+    }
+
+    pub(crate) fn has_plain_bad_rows(&self) -> bool {
+        self.placement.has_plain_bad_rows
     }
 
     /// Known once the target is resolved.
