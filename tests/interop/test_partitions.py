@@ -157,7 +157,6 @@ class Destinations(unittest.TestCase):
             (f"{root}/new/", [], "lies in the Delta table"),
             (f"{root}/dt={DAYS[0]}/a.parquet", [], "lies in the Delta table"),
             (f"{root}/dt={DAYS[0]}/", ["--format", "parquet"], "lies in the Delta table"),
-            (f"{root}/dt={DAYS[0]}/", ["--keep", "id"], "has a column 'a'"),
             (f"{root}/", ["--keep", "id"], "partitioned by 'dt'"),
             (f"{root}/", ["--partition-by", "id"], "and keeps that"),
             (f"{lake}/twice/", ["--partition-by", "dt,id,dt"], "column 'dt' is named twice"),
@@ -168,6 +167,7 @@ class Destinations(unittest.TestCase):
                 done = score(rows, to, "--write", "replace", *flags)
                 self.assertEqual((done.returncode != 0, expected in done.stderr), (True, True), done.stderr)
         self.assertIn("the partition is there", score(rows, f"{root}/dt={DAYS[0]}/", "--write", "fail").stderr)
+        self.assertIn("has a column 'dt'", score(rows, f"{root}/", "--write", "append", "--keep", "id").stderr)
         self.assertEqual(sorted(root.rglob("*")), before)
 
     def test_rows_in_another_programs_layout_are_neither_doubled_nor_hidden(self):
@@ -250,7 +250,7 @@ class Destinations(unittest.TestCase):
     def test_only_replacing_a_whole_table_changes_its_columns(self):
         root, rows = table("whole"), rows_file("whole.csv", f"id,a,dt,more\nc,3.5,{DAYS[2]},x\n")
         before = deltalake.DeltaTable(root).metadata()
-        self.assertIn("has no column 'more'", score(rows, f"{root}/", "--write", "append").stderr)
+        self.assertIn("has no column 'more'", score(rows, f"{root}/", "--write", "append", "--keep", "more").stderr)
         self.assertEqual(score(rows, f"{root}/", "--write", "replace", "--keep", "dt,more").returncode, 0)
         after = deltalake.DeltaTable(root)
         self.assertEqual((after.metadata().id, after.metadata().partition_columns), (before.id, ["dt"]))

@@ -171,6 +171,13 @@ pub(crate) fn partition_value(segment: &str) -> Option<PartitionValue> {
     Some((decoded(name), (value != MISSING_PARTITION).then(|| decoded(value))))
 }
 
+/// Readers ignore the case of a column, and infer integers.
+pub(crate) fn read_alike((column, value): &PartitionValue, (other_column, other): &PartitionValue) -> bool {
+    let number = |value: &Option<String>| value.as_ref()?.parse::<i64>().ok();
+    column.eq_ignore_ascii_case(other_column)
+        && (value == other || number(value).is_some_and(|it| Some(it) == number(other)))
+}
+
 /// The value in a column of this type, so that `03` equals `3`. An empty text is null.
 pub(crate) fn typed(value: Option<&str>, data_type: &DataType) -> Option<ScalarValue> {
     match value.filter(|text| !text.is_empty()) {

@@ -14,6 +14,7 @@ const ABSENT_IN: &str = "absent_in";
 const HAS_OPEN_ORDER: &str = "has_open_order";
 const WRITTEN_AS: &str = "written_as";
 const CELLS: &str = "cells";
+const ONLY_DECLARED: &str = "only_declared";
 const IMAGE_FILES: &str = "image_files";
 
 /// Facts that decide whether a column may feed an input.
@@ -56,8 +57,9 @@ impl Traits {
     /// Removes the traits from the field: they describe the files that were read, not the output.
     pub(crate) fn take_off(field: &Field) -> Field {
         let mut metadata = field.metadata().clone();
-        metadata
-            .retain(|key, _| ![ODD_VALUE, UNCLEAR_VALUE, ABSENT_IN, HAS_OPEN_ORDER].contains(&key.as_str()));
+        metadata.retain(|key, _| {
+            ![ODD_VALUE, UNCLEAR_VALUE, ABSENT_IN, HAS_OPEN_ORDER, ONLY_DECLARED].contains(&key.as_str())
+        });
         field.clone().with_metadata(metadata)
     }
 }
@@ -77,6 +79,17 @@ pub(crate) fn as_cells(mut field: Field, cells: Cells) -> Field {
 
 pub(crate) fn cells_of(field: &Field) -> Option<Cells> {
     Some(if field.metadata().get(CELLS)? == OF_WORKBOOK { Cells::OfWorkbook } else { Cells::OfText })
+}
+
+/// A column of a table that none of the selected files has.
+pub(crate) fn only_declared(name: &str, data_type: DataType) -> Field {
+    Field::new(name, data_type, true)
+        .with_metadata(HashMap::from([(ONLY_DECLARED.to_owned(), String::new())]))
+}
+
+/// Such a column is null in the output, and feeds no input.
+pub(crate) fn is_only_declared(field: &Field) -> bool {
+    field.metadata().contains_key(ONLY_DECLARED)
 }
 
 /// A column with the bytes of image files.

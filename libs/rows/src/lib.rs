@@ -7,6 +7,7 @@
 mod address;
 mod column;
 pub mod compare;
+mod convert;
 mod cores;
 pub mod database;
 mod decimal;

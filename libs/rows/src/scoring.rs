@@ -21,7 +21,7 @@ use crate::mapping::to_tensors::{self, InputValues};
 use crate::mapping::{InputColumns, Mapping, from_tensors};
 use crate::model::{ColumnSpec, RowModel, RunFailure, Tensor};
 use crate::quarantine::{BadRow, Quarantine};
-use crate::source::{PlacedBatch, Source};
+use crate::source::{PlacedBatch, RowStream, Source};
 
 /// Largest size of the inputs for one run: many rows of numbers, or a few images.
 const RUN_BYTES_MAX: usize = 16 << 20;
@@ -69,8 +69,8 @@ pub async fn score(
     receiver: &mut impl RowReceiver,
 ) -> Result<(), RowsError> {
     let scorer = Arc::new(scorer);
-    let columns = source.columns_kept(&scorer.mapping.kept);
-    let mut rows = source.read(&scorer.mapping.fed(scorer.model.inputs()), &scorer.mapping.kept).await?;
+    let columns = source.columns_kept(&scorer.mapping.kept)?;
+    let mut rows = scorer.read(source).await?;
     // Reading, scoring and writing each go on while the others are busy. The tasks end when this is dropped.
     let mut tasks = JoinSet::new();
     let (sender, batches) = mpsc::channel(BATCHES_AHEAD);
@@ -130,32 +130,42 @@ async fn answer_all(
 }
 
 /// Puts all rows of the source into quarantine for the same reason.
-pub async fn quarantine_all(
-    source: Source,
-    mapping: &Mapping,
-    inputs: &[ColumnSpec],
-    quarantine: &Quarantine,
-    reason: &str,
-) -> Result<(), RowsError> {
-    let mut read = source.read(&mapping.fed(inputs), &mapping.kept).await?;
+pub async fn quarantine_all(source: Source, scorer: &RowScorer, reason: &str) -> Result<(), RowsError> {
+    let mut read = scorer.read(source).await?;
     while let Some(batch) = read.next().await {
         let batch = batch?;
         for row in 0..batch.len() {
             let (origin, values) = (batch.origin(row), batch.values(row));
-            quarantine.take(BadRow { origin, column: None, reason: reason.to_owned(), values })?;
+            scorer.quarantine.take(BadRow { origin, column: None, reason: reason.to_owned(), values })?;
         }
     }
     Ok(())
 }
 
 impl RowScorer {
+    async fn read(&self, source: Source) -> Result<RowStream, RowsError> {
+        let logged = self.log.as_ref().map(|log| log.columns().to_vec()).unwrap_or_default();
+        source.with_logged(logged).read(&self.mapping.fed(self.model.inputs()), &self.mapping.kept).await
+    }
+
     /// Scores a batch; `None` if none of its rows could be scored. Blocks the thread.
     pub(crate) fn answer(&self, placed: &PlacedBatch) -> Result<Option<RecordBatch>, RowsError> {
         // Indexes of the rows that are not rejected.
         let mut left: Vec<u32> = (0..placed.len() as u32).collect();
         let mut current = placed.fed()?;
         let (inputs, feeds) = (self.model.inputs(), &self.mapping.feeds);
+        let (kept, mut invalid) = placed.output_types().convert_kept(placed.kept()?)?;
         let converted = loop {
+            if !invalid.is_empty() {
+                for (row, (column, reason)) in &invalid {
+                    self.reject(placed, left[*row] as usize, Some(column.clone()), reason.clone())?;
+                }
+                let fits: BooleanArray =
+                    (0..current.num_rows()).map(|row| Some(!invalid.contains_key(&row))).collect();
+                current = filter_record_batch(&current, &fits)?;
+                let mut fits = fits.iter();
+                left.retain(|_| fits.next().flatten().unwrap_or(false));
+            }
             let mut missing = 0;
             match to_tensors::convert(&current, inputs, feeds, &mut missing)? {
                 Ok(converted) => {
@@ -165,16 +175,7 @@ impl RowScorer {
                     }
                     break converted;
                 }
-                Err(wrong) => {
-                    for (row, (column, reason)) in &wrong {
-                        self.reject(placed, left[*row] as usize, Some(column.clone()), reason.clone())?;
-                    }
-                    let fits: BooleanArray =
-                        (0..current.num_rows()).map(|row| Some(!wrong.contains_key(&row))).collect();
-                    current = filter_record_batch(&current, &fits)?;
-                    let mut fits = fits.iter();
-                    left.retain(|_| fits.next().flatten().unwrap_or(false));
-                }
+                Err(rows) => invalid = rows,
             }
         };
         let tensors = |from: usize, count: usize| -> Vec<Tensor> {
@@ -231,7 +232,6 @@ impl RowScorer {
         if answered.is_empty() {
             return Ok(None);
         }
-        let kept = placed.kept()?;
         let is_whole = answered.len() == placed.len() || kept.num_columns() == 0;
         let kept = match is_whole {
             true => kept,

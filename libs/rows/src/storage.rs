@@ -16,8 +16,8 @@ use object_store::local::LocalFileSystem;
 use object_store::path::Path as StorePath;
 use object_store::prefix::PrefixStore;
 use object_store::{
-    BackoffConfig, GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt, ObjectStoreScheme, PutMode,
-    PutOptions, PutPayload, RetryConfig, WriteMultipart,
+    BackoffConfig, GetOptions, ListResult, ObjectMeta, ObjectStore, ObjectStoreExt, ObjectStoreScheme,
+    PutMode, PutOptions, PutPayload, RetryConfig, WriteMultipart,
 };
 use parking_lot::Mutex;
 use tempfile::NamedTempFile;
@@ -462,6 +462,14 @@ impl Folder {
         let names = found.objects.into_iter().map(|found| found.location.to_string());
         // The console of S3 marks a new folder with an empty object, whose name is that of the folder.
         Ok(names.filter(|name| !name.is_empty() && !name.starts_with(['_', '.'])).collect())
+    }
+
+    /// The files and folders directly in `name`; `None` if the listing is denied.
+    pub(crate) async fn entries(&self, name: &str) -> Result<Option<ListResult>, RowsError> {
+        match self.store.list_with_delimiter(Some(&path_of(name))).await {
+            Err(error) if is_transient(&error) => Err(self.wrong(name, &error)),
+            listed => Ok(listed.ok()),
+        }
     }
 
     /// The folders such as `dt=2026-12-26` in this one.

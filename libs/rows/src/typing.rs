@@ -144,7 +144,7 @@ fn integer(text: &str) -> Option<i64> {
     text.trim().parse().ok()
 }
 
-fn number(text: &str) -> Option<f64> {
+pub(crate) fn number(text: &str) -> Option<f64> {
     decimal::read(text).or_else(|| text.trim().parse().ok())
 }
 
@@ -160,7 +160,7 @@ fn is_too_long(text: &str) -> bool {
     text.len() >= DIGITS_OF_WHOLE && is_whole() && text.parse::<i64>().is_err()
 }
 
-fn has_leading_zeros(text: &str) -> bool {
+pub(crate) fn has_leading_zeros(text: &str) -> bool {
     let digits = text.trim().trim_start_matches(['-', '+']).as_bytes();
     matches!(digits, [b'0', next, ..] if next.is_ascii_digit())
 }

@@ -23,8 +23,9 @@ use starling_reason::Reason;
 use starling_rows::mapping::MapOptions;
 use starling_rows::quarantine::Quarantine;
 use starling_rows::scoring::{RowReceiver, quarantine_all, score};
-use starling_rows::sink::FloatWidths;
-use starling_rows::sink::{self, RunKey, SinkTarget, StagedSink};
+use starling_rows::sink::{
+    self, FilesRead, KeptColumns, OutputLayout, OutputTypes, RunKey, SinkTarget, StagedSink, TypeChoice,
+};
 use starling_rows::source::{CsvForm, Plan, Planner, RecordBatch, Selection, Source};
 use starling_rows::stream::{Stream, StreamStatus};
 use starling_rows::{RowsError, database, storage};
@@ -48,6 +49,8 @@ const PARTS_PER_NODE: u64 = 3;
 const CALIBRATION: Duration = Duration::from_millis(500);
 const CALIBRATION_ROWS: usize = 256;
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
+/// The warnings are stored with the run, whose size is limited. The log has all of them.
+const WARNING_BYTES_MAX: usize = 1_000;
 
 /// Reads a request, executes it and reports the result.
 pub fn run() -> Result<(), ScoringError> {
@@ -92,6 +95,7 @@ struct BatchJob {
     job: Job,
     run: RunKey,
     target: SinkTarget,
+    to_template: String,
     csv: CsvForm,
     model: OnceLock<Arc<LocalScorer>>,
 }
@@ -121,20 +125,44 @@ impl BatchJob {
             csv,
             run: RunKey { job: request.job.clone(), number: request.run },
             target,
+            to_template: request.to_template.clone(),
             job,
             model: OnceLock::new(),
         })
     }
 
     /// The files that the run skips.
-    async fn files_read(&self) -> Result<Vec<String>, RowsError> {
-        if self.job.only_new { sink::files_read(&self.target, &self.run).await } else { Ok(Vec::new()) }
+    async fn files_read(&self) -> Result<FilesRead, RowsError> {
+        if self.job.only_new {
+            sink::files_read(&self.target, &self.to_template, &self.run).await
+        } else {
+            Ok(FilesRead::default())
+        }
     }
 
-    fn planned(&self, request: &WorkerRequest, mut plan: Plan, fed: String) -> Result<TaskOutput, Failure> {
-        plan.target = self.target.to_plan().filter(|_| !request.has_older_nodes);
+    async fn choose_types(&self, source: &Source, names: &[String]) -> Result<TypeChoice, RowsError> {
+        let kept = KeptColumns { names, are_named: self.job.keep.is_some(), text: &self.job.text };
+        TypeChoice::new(&self.target, &self.to_template, source, kept).await
+    }
+
+    fn planned(
+        &self,
+        request: &WorkerRequest,
+        mut plan: Plan,
+        fed: String,
+        types: Option<OutputTypes>,
+        warnings: &[Reason],
+    ) -> Result<TaskOutput, Failure> {
+        plan.target = self.target.to_plan(types).filter(|_| !request.has_older_nodes);
         let (parts, rows, has_target) = (plan.parts() as u32, plan.rows(), plan.target.is_some());
-        let warning = self.target.warning().unwrap_or_default().to_owned();
+        let warnings =
+            self.target.warning().map(str::to_owned).into_iter().chain(warnings.iter().map(logged));
+        let mut warning = Vec::from_iter(warnings).join(". Also, ");
+        if warning.len() > WARNING_BYTES_MAX {
+            crate::log(&warning);
+            warning.truncate(warning.floor_char_boundary(WARNING_BYTES_MAX));
+            warning.push_str("…; `starling logs` has the rest");
+        }
         Ok(TaskOutput::Planned { plan: EncodedPlan(plan.to_text()?), parts, rows, fed, has_target, warning })
     }
 
@@ -312,7 +340,7 @@ async fn has_other_input(batch: &BatchJob, plan: &Plan) -> Result<bool, Failure>
     if storage::is_in_database(&selection.from[0]) {
         return Ok(true);
     }
-    match Planner::inspect(&selection, &batch.files_read().await?).await {
+    match Planner::inspect(&selection, &batch.files_read().await?.names).await {
         Ok(Some(planner)) => Ok(!planner.plan(u64::MAX).await?.has_input_of(plan)),
         Err(error @ RowsError::Storage { .. }) => Err(error.into()),
         Ok(None) | Err(_) => Ok(true),
@@ -331,22 +359,42 @@ async fn plan_run(
     if storage::is_in_database(&selection.from[0]) {
         match sink::stage_input(&batch.target, &batch.run, &selection).await? {
             Some(address) => (selection.from, selection.query) = (vec![address], None),
-            None => return batch.planned(request, Plan::of_database(), String::new()),
+            None => return batch.planned(request, Plan::of_database(), String::new(), None, &[]),
         }
     }
     let known = batch.files_read().await?;
-    let Some(planner) = Planner::inspect(&selection, &known).await? else {
+    let Some(mut planner) = Planner::inspect(&selection, &known.names).await? else {
         return Ok(TaskOutput::NothingNew);
     };
+    if request.has_output_types {
+        planner.follow_table();
+    }
     // Mistakes in the mapping show here already, because all parts have the columns of the plan.
     let discarded = Arc::new(Quarantine::new(None, u64::MAX));
-    let scorer = pipeline.scorer(&planner.open(&selection).await?, &request.looked_up, &discarded)?;
+    let source = planner.open(&selection).await?;
+    let scorer = pipeline.scorer(&source, &request.looked_up, &discarded)?;
     let fed = scorer.mapping.describe_without_values(pipeline.model.inputs(), &pipeline.options);
     batch.target.fit_to(planner.open(&selection).await?, &scorer.mapping.kept).await?;
-    let per_second = match skips_calibration {
-        false => rows_per_second(&planner, &selection, &pipeline).await?,
-        true => 0.0,
+    let (types, mut warnings) = if request.has_output_types {
+        let mut choice = batch.choose_types(&source, &scorer.mapping.kept).await?;
+        if choice.needs_verification() {
+            choice.verify(source, heartbeat()).await?;
+        }
+        choice.finish()
+    } else {
+        Default::default()
     };
+    if known.is_incomplete {
+        warnings.insert(0, "the folders of other dates cannot be listed, so `onlyNew` may score their files again; allow listing them".into());
+    }
+    let mut per_second = 0.0;
+    if !skips_calibration {
+        let calibration = calibrate(&planner, &selection, &pipeline, &types).await?;
+        per_second = calibration.rows_per_second;
+        if let Some(rows) = calibration.sample {
+            warnings.extend(OutputLayout::new(&types, rows.schema_ref(), scorer.mapping.kept.len()).warnings);
+        }
+    }
     let all = planner.rows();
     let spread = all.div_ceil(u64::from(nodes.max(1)) * PARTS_PER_NODE);
     let rows = if skips_calibration { spread } else { (per_second * PART_SECONDS) as u64 };
@@ -359,39 +407,71 @@ async fn plan_run(
         return Err(Failure(Permanent(why)));
     }
     if batch.job.only_new {
-        let names = known.iter().map(String::as_str).chain(plan.files());
+        let names = known.names.iter().map(String::as_str).chain(plan.files());
         sink::save_files_read(&batch.target, &batch.run, names).await?;
     }
-    if plan.parts() == 0 { Ok(TaskOutput::NothingNew) } else { batch.planned(request, plan, fed) }
+    if plan.parts() == 0 {
+        return Ok(TaskOutput::NothingNew);
+    }
+    batch.planned(
+        request,
+        plan,
+        fed,
+        request.has_output_types.then(|| Arc::unwrap_or_clone(types)),
+        &warnings,
+    )
+}
+
+/// Returns a function that keeps the node from ending this process as unresponsive.
+fn heartbeat() -> impl FnMut() {
+    let mut reported = Instant::now();
+    move || {
+        if reported.elapsed() >= PROGRESS_EVERY {
+            reported = Instant::now();
+            emit(&WorkerEvent::Progress { rows: 0, bad_rows: 0 });
+        }
+    }
 }
 
 /// Measures the speed with the first rows. This also shows early if they do not fit the model.
-async fn rows_per_second(
+async fn calibrate(
     planner: &Planner,
     selection: &Selection,
     pipeline: &Pipeline,
-) -> Result<f64, Failure> {
+    types: &Arc<OutputTypes>,
+) -> Result<Calibration, Failure> {
     let mut rows = CALIBRATION_ROWS;
     loop {
         let selection = Selection { limit: Some(rows), ..selection.clone() };
         let (source, discarded) =
             (planner.open(&selection).await?, Arc::new(Quarantine::new(None, u64::MAX)));
         let scorer = pipeline.scorer(&source, &LookedUpColumns::default(), &discarded)?;
-        let (began, mut counted) = (Instant::now(), RowCounter(0));
-        score(source, scorer, threads(), &mut counted).await?;
-        let took = began.elapsed();
-        if took >= CALIBRATION || counted.0 < rows {
-            return Ok(rows as f64 / took.as_secs_f64().max(1e-3));
+        let started = Instant::now();
+        let mut calibration = Calibration::default();
+        score(source.with_types(Arc::clone(types)), scorer, threads(), &mut calibration).await?;
+        let took = started.elapsed();
+        if took >= CALIBRATION || calibration.rows < rows {
+            return Ok(Calibration {
+                rows_per_second: rows as f64 / took.as_secs_f64().max(1e-3),
+                ..calibration
+            });
         }
         rows *= 8;
     }
 }
 
-struct RowCounter(usize);
+#[derive(Default)]
+struct Calibration {
+    rows: usize,
+    rows_per_second: f64,
+    /// Shows the types of the outputs.
+    sample: Option<RecordBatch>,
+}
 
-impl RowReceiver for RowCounter {
+impl RowReceiver for Calibration {
     async fn receive(&mut self, rows: RecordBatch) -> Result<(), RowsError> {
-        self.0 += rows.num_rows();
+        self.rows += rows.num_rows();
+        self.sample.get_or_insert(rows);
         Ok(())
     }
 }
@@ -421,11 +501,15 @@ async fn score_piece(
     let mut source = open(from).await?;
     let mut scorer = pipeline.scorer(&source, &LookedUpColumns::default(), &quarantine)?;
     let (inputs, mapping) = (pipeline.model.inputs(), &scorer.mapping);
-    if is_poison_row {
-        let reason = "the process that scored it died";
-        quarantine_all(source, mapping, inputs, &quarantine, reason).await?;
-        source = open(end).await?;
-    }
+    let types = match plan.target.as_ref().and_then(|target| target.types.clone()) {
+        Some(types) => Arc::new(types),
+        None if plan.is_of_database() && request.has_output_types => {
+            let (types, warnings) = batch.choose_types(&source, &mapping.kept).await?.finish();
+            warnings.iter().for_each(|warning| drop(logged(warning)));
+            types
+        }
+        None => Arc::new(OutputTypes::float_widths(&batch.target).await?),
+    };
     let watch: Option<starling_rows::scoring::BatchHook> = reports_each_batch.then(|| {
         let watch = move |rows: std::ops::Range<u64>| {
             emit(&WorkerEvent::BatchStarted { from: from + rows.start, to: from + rows.end });
@@ -439,13 +523,27 @@ async fn score_piece(
         _ => None,
     };
     (scorer.watch, scorer.log) = (watch, log.clone().map(|log| log as _));
+    if is_poison_row {
+        quarantine_all(source.with_types(Arc::clone(&types)), &scorer, "the process that scored it died")
+            .await?;
+        source = open(end).await?;
+    }
+    let source = source.with_types(Arc::clone(&types));
     let reported = Instant::now();
     let (kept, of_input) = (scorer.mapping.kept.len(), scorer.mapping.kept.clone());
     let named = |error: RowsError| {
         error.naming_column(|column| batch.job.keep.is_none() && of_input.contains(column))
     };
-    let mut writer =
-        PieceWriter { batch, piece, kept, sink: None, rows: 0, quarantine: &quarantine, reported };
+    let mut writer = PieceWriter {
+        batch,
+        piece,
+        kept,
+        types: &types,
+        sink: None,
+        rows: 0,
+        quarantine: &quarantine,
+        reported,
+    };
     score(source, scorer, threads, &mut writer).await.map_err(named)?;
     let PieceWriter { sink, rows, .. } = writer;
     plan.require_unchanged(part).await?;
@@ -455,9 +553,9 @@ async fn score_piece(
     if let Some(bad) = quarantine.finish()? {
         sink::stage_bad_rows(&batch.target, &batch.run, piece, bad).await?;
     }
-    if let Some((sink, widths)) = sink {
+    if let Some((sink, layout)) = sink {
         sink.finish().await.map_err(named)?;
-        widths.notice().inspect(|notice| crate::log(notice));
+        layout.notice().inspect(|notice| crate::log(notice));
     }
     if let Some(notice) = batch.model.get().and_then(|scorer| scorer.model().left_out_notice()) {
         crate::log(&notice);
@@ -472,7 +570,8 @@ struct PieceWriter<'a> {
     piece: &'a str,
     /// Number of columns that come from the input.
     kept: usize,
-    sink: Option<(StagedSink, FloatWidths)>,
+    types: &'a OutputTypes,
+    sink: Option<(StagedSink, OutputLayout)>,
     rows: u64,
     quarantine: &'a Quarantine,
     reported: Instant,
@@ -480,17 +579,17 @@ struct PieceWriter<'a> {
 
 impl RowReceiver for PieceWriter<'_> {
     async fn receive(&mut self, rows: RecordBatch) -> Result<(), RowsError> {
-        let (sink, widths) = match &mut self.sink {
+        let (sink, layout) = match &mut self.sink {
             Some(open) => open,
             none => {
-                let widths = FloatWidths::of(&self.batch.target, rows.schema(), self.kept).await?;
+                let layout = OutputLayout::new(self.types, rows.schema_ref(), self.kept);
                 let opened =
-                    StagedSink::open(&self.batch.target, &self.batch.run, self.piece, widths.schema());
-                none.insert((opened.await?, widths))
+                    StagedSink::open(&self.batch.target, &self.batch.run, self.piece, layout.schema());
+                none.insert((opened.await?, layout))
             }
         };
         self.rows += rows.num_rows() as u64;
-        sink.write(widths.apply(rows)?).await?;
+        sink.write(layout.apply(rows)?).await?;
         if self.reported.elapsed() >= PROGRESS_EVERY {
             self.reported = Instant::now();
             emit(&WorkerEvent::Progress { rows: self.rows, bad_rows: self.quarantine.count() });

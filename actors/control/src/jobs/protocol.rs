@@ -49,6 +49,9 @@ pub struct JobsConfig {
 pub struct WorkerRequest {
     /// The job's `spec`. Its addresses contain the time of the run.
     pub spec: Value,
+    /// The job's `to` with its placeholders, which match the folders of other dates.
+    #[serde(default)]
+    pub to_template: String,
     /// Id of the job. It is unique among all jobs that write to the same target.
     pub job: String,
     /// Number of the run. Later runs have larger numbers.

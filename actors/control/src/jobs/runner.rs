@@ -147,6 +147,7 @@ impl JobRunner {
         let level = self.consensus.applied().state.cluster.feature_level;
         Ok(WorkerRequest {
             spec,
+            to_template: job.to.clone(),
             job: format!("{}-{}", &cluster[..8], resource.uid),
             run: run_number(&run.id),
             model,

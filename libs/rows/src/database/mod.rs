@@ -15,7 +15,7 @@ use std::sync::OnceLock;
 use adbc_core::{Connection as _, Statement as _};
 use adbc_driver_manager::ManagedStatement;
 use datafusion::arrow::array::{ArrayRef, AsArray as _};
-use datafusion::arrow::datatypes::{Int64Type, Schema};
+use datafusion::arrow::datatypes::{Int64Type, Schema, SchemaRef};
 
 use self::open::{DbSession, Vendor};
 use self::pgvector::VectorType;
@@ -42,6 +42,12 @@ pub(crate) struct DatabaseAddress {
     written: String,
     /// Columns that a new table gets with a type of pgvector, from `?vector=COLUMN` or `?halfvec=COLUMN`.
     vectors: Vec<(String, VectorType)>,
+}
+
+pub(crate) struct TableColumns {
+    pub schema: SchemaRef,
+    /// Whether the output follows the types. SQLite's driver only guesses them from the first rows.
+    pub has_types: bool,
 }
 
 impl DatabaseAddress {
@@ -268,6 +274,14 @@ impl DatabaseAddress {
     fn schema(&self, session: &DbSession, table: &str) -> Result<Schema, RowsError> {
         let (schema, table) = sql::split(table);
         session.connection.get_table_schema(None, schema, table).map_err(|error| self.wrong(&error))
+    }
+
+    /// `None` if the table does not exist.
+    pub(crate) fn columns(&self) -> Result<Option<TableColumns>, RowsError> {
+        let session = self.connect()?;
+        let has_types = session.vendor == Vendor::PostgreSql;
+        let schema = self.schema(&session, &self.table).ok();
+        Ok(schema.map(|it| TableColumns { schema: postgresql::plain_schema(&it), has_types }))
     }
 
     /// Whether the table has rows in the partition.

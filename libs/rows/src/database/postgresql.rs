@@ -143,7 +143,7 @@ pub(super) fn as_storable(column: &ArrayRef, to: &Field) -> Result<ArrayRef, Row
 pub(super) fn value(staged: &Field, of_table: Option<&Field>) -> String {
     let name = sql::quoted(staged.name());
     match (type_of(staged), of_table.map_or("", type_of)) {
-        ("text", "uuid") => format!("CAST({name} AS uuid)"),
+        ("text", to @ ("uuid" | "json" | "jsonb" | "inet" | "interval")) => format!("CAST({name} AS {to})"),
         // Earlier versions created bytea columns for UUIDs.
         ("uuid", "bytea") => format!("uuid_send({name})"),
         ("float4" | "float8", "money") => format!("CAST(CAST({name} AS numeric) AS money)"),

@@ -78,6 +78,12 @@ impl DatabaseAddress {
         Err(RowsError::file(self, reason.as_str()))
     }
 
+    pub(crate) fn drop_staged(&self, run: &RunKey, piece: &str) -> Result<(), RowsError> {
+        let mut session = self.connect()?;
+        let statement = format!("DROP TABLE {}", session.name(&self.beside(&session, &staged(run, piece))));
+        self.execute(&mut session, &statement)
+    }
+
     /// Name of a table for the run. In PostgreSQL it is in the schema of the target, where the role may
     /// create tables.
     fn beside(&self, session: &DbSession, table: &str) -> String {

@@ -37,12 +37,11 @@ pub(crate) fn log_run(
     inputs: Vec<Tensor>,
     outputs: &[Tensor],
 ) -> Result<(), RowsError> {
-    let (copied, indexes) = (batch.kept()?, UInt32Array::from(rows.to_vec()));
+    let logged = batch.logged()?;
+    let indexes = UInt32Array::from(rows.to_vec());
     let mut kept = Vec::new();
-    for (field, values) in copied.schema_ref().fields().iter().zip(copied.columns()) {
-        if log.columns().contains(field.name()) {
-            kept.push(tensor(field, &take(values, &indexes, None)?)?);
-        }
+    for (field, values) in logged.schema_ref().fields().iter().zip(logged.columns()) {
+        kept.push(tensor(field, &take(values, &indexes, None)?)?);
     }
     let positions = rows.iter().map(|row| batch.position(*row as usize)).collect();
     log.add(ScoredRun { positions, inputs, outputs, kept })

@@ -19,6 +19,9 @@ use starling_tensors::missing::MISSING_TEXT;
 
 use crate::model::{Element, Tensor};
 
+/// Precedes the name of an output if another column has that name.
+pub(crate) const OUTPUT_PREFIX: &str = "predicted_";
+
 /// The columns for answers to `rows` rows. `taken` holds the names of the columns beside them, which are
 /// avoided. Outputs in `lists` become lists even if each row has one value, or its classes have columns.
 pub fn columns(
@@ -37,7 +40,7 @@ pub fn columns(
             };
             let mut name = name;
             while is_taken(&name) {
-                name.insert_str(0, "predicted_");
+                name.insert_str(0, OUTPUT_PREFIX);
             }
             columns.push((Arc::new(Field::new(name, values.data_type().clone(), true)), values));
         };

@@ -9,7 +9,7 @@ use starling_tensors::missing::Substitute;
 use starling_tensors::names::NameIndex;
 
 use crate::RowsError;
-use crate::column::{Traits, holds_images};
+use crate::column::{Traits, holds_images, is_only_declared};
 use crate::model::{ColumnSpec, Element};
 use crate::source::unclear;
 
@@ -153,7 +153,8 @@ enum Kind {
 }
 
 /// Finds a column for each input, and decides which columns are copied to the output.
-pub fn plan(columns: &[FieldRef], inputs: &[ColumnSpec], options: &MapOptions) -> Result<Mapping, RowsError> {
+pub fn plan(all: &[FieldRef], inputs: &[ColumnSpec], options: &MapOptions) -> Result<Mapping, RowsError> {
+    let columns = &Vec::from_iter(all.iter().filter(|column| !is_only_declared(column)).cloned());
     let names = Names::new(columns.iter().map(|column| column.name().as_str()));
     let input_names = Names::new(inputs.iter().map(|spec| spec.name.as_str()));
     let mut feeds: Vec<Option<InputColumns>> = vec![None; inputs.len()];
@@ -170,12 +171,11 @@ pub fn plan(columns: &[FieldRef], inputs: &[ColumnSpec], options: &MapOptions) -
         });
     }
     let kept = match &options.keep {
-        None => columns
-            .iter()
-            .filter(|column| !holds_images(column))
-            .map(|column| column.name().clone())
-            .collect(),
+        None => {
+            all.iter().filter(|column| !holds_images(column)).map(|column| column.name().clone()).collect()
+        }
         Some(keep) => {
+            let names = Names::new(all.iter().map(|column| column.name().as_str()));
             let kept = keep.iter().map(|column| existing(column, &names, KEEP));
             let mut kept = kept.collect::<Result<Vec<String>, _>>()?;
             let mut seen = HashSet::new();

@@ -4,7 +4,7 @@ use std::sync::{Arc, Once};
 
 use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::compute::cast;
-use datafusion::arrow::datatypes::{DataType, FieldRef, Schema, SchemaRef, TimeUnit};
+use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Schema, SchemaRef, TimeUnit};
 use deltalake_core::kernel::engine::arrow_conversion::{TryIntoArrow, TryIntoKernel};
 use deltalake_core::kernel::transaction::{PROTOCOL, TransactionError};
 use deltalake_core::kernel::{Action, LogicalFileView, Remove, StructField, StructType, normalize_for_delta};
@@ -26,6 +26,7 @@ use super::staged::RunKey;
 use super::{IfExists, SinkTarget, bad_rows};
 use crate::RowsError;
 use crate::address::{PartitionValue, typed};
+use crate::convert::fits;
 use crate::storage::{self, Folder};
 
 pub(super) struct DeltaSink {
@@ -145,6 +146,12 @@ impl DeltaSink {
             added,
         })
     }
+}
+
+/// Whether the sink itself stores such values in this column, as it would in a table that it creates for them.
+pub(super) fn accepts(values: &DataType, column: &DataType) -> bool {
+    let schema = Arc::new(Schema::new(vec![Field::new("", storable(values), true)]));
+    fits(normalize_for_delta(&schema).field(0).data_type(), column)
 }
 
 /// The columns that a new table would have for these rows, in Arrow's form and in Delta's.
@@ -286,14 +293,14 @@ fn places_of(path: &str, table: &Schema, rows: &Schema) -> Result<Vec<usize>, Ro
     }
     let place = |column: &FieldRef| {
         let name = column.name();
-        let place = rows.index_of(name).map_err(|_| {
-            format!("the table has a column '{name}', and the answers have none; --query can make it")
-        })?;
+        let place = rows
+            .index_of(name)
+            .map_err(|_| format!("the table has a column '{name}', and the answers have none"))?;
         let (values, kept) = (rows.field(place).data_type(), column.data_type());
         match fits(values, kept) {
             true => Ok(place),
             false => Err(format!(
-                "column '{name}' is {values}, and {kept} in the table; CAST it in --query, or write elsewhere"
+                "column '{name}' is {values}, and {kept} in the table; change its type, or write elsewhere"
             )),
         }
     };
@@ -302,40 +309,6 @@ fn places_of(path: &str, table: &Schema, rows: &Schema) -> Result<Vec<usize>, Ro
 
 fn other_columns(path: &str, reason: String) -> RowsError {
     RowsError::file(path, Reason::quoting("the Delta table has other columns than the output", reason))
-}
-
-/// Whether every value of the first type can be cast to the second without loss.
-fn fits(values: &DataType, column: &DataType) -> bool {
-    use DataType::{Decimal128, Float32, Float64, Int8, Int16, Int32, Int64, List, Map, Null, Struct};
-    match (values, column) {
-        (Null, _)
-        | (Int8, Int16 | Int32 | Int64 | Float32 | Float64)
-        | (Int16, Int32 | Int64 | Float32 | Float64)
-        | (Int32, Int64 | Float64)
-        | (Float32, Float64) => true,
-        (Decimal128(digits, scale), Decimal128(digits_kept, scale_kept)) => {
-            let whole = |digits: u8, scale: i8| i16::from(digits) - i16::from(scale);
-            scale <= scale_kept && whole(*digits, *scale) <= whole(*digits_kept, *scale_kept)
-        }
-        (List(values), List(column)) => fits(values.data_type(), column.data_type()),
-        // Libraries use different field names for keys and values, so only the types are compared.
-        (Map(values, is_sorted), Map(column, is_kept_sorted)) => {
-            is_sorted == is_kept_sorted
-                && match (values.data_type(), column.data_type()) {
-                    (Struct(values), Struct(column)) => {
-                        values.iter().zip(column).all(|(one, other)| fits(one.data_type(), other.data_type()))
-                    }
-                    _ => false,
-                }
-        }
-        (Struct(values), Struct(column)) => {
-            let is_same = |(one, other): (&FieldRef, &FieldRef)| {
-                one.name() == other.name() && fits(one.data_type(), other.data_type())
-            };
-            values.len() == column.len() && values.iter().zip(column).all(is_same)
-        }
-        _ => values == column,
-    }
 }
 
 /// Type in which a Delta table stores this one. Tables have a single type each for texts, bytes and lists, no
@@ -429,7 +402,7 @@ pub(crate) mod tests {
     use std::path::Path;
 
     use datafusion::arrow::array::{ArrayRef, FixedSizeListArray, Int64Array, StringArray};
-    use datafusion::arrow::datatypes::{Field, Float32Type};
+    use datafusion::arrow::datatypes::Float32Type;
 
     use super::*;
     use crate::sink::{Sink, SinkFormat, require_free};
@@ -551,12 +524,9 @@ pub(crate) mod tests {
         for (rows, expected) in [
             (
                 schema(&[("id", DataType::Float64), score.clone()]),
-                "column 'id' is Float64, and Int64 in the table; CAST it in --query, or write elsewhere",
+                "column 'id' is Float64, and Int64 in the table; change its type, or write elsewhere",
             ),
-            (
-                schema(std::slice::from_ref(&score)),
-                "the table has a column 'id', and the answers have none; --query can make it",
-            ),
+            (schema(std::slice::from_ref(&score)), "the table has a column 'id', and the answers have none"),
             (
                 schema(&[("id", DataType::Int64), score, ("plan", DataType::Utf8)]),
                 "the table has no column 'plan'; leave it out with --keep, or write elsewhere",

@@ -7,12 +7,13 @@ mod csv_text;
 pub(crate) mod delta;
 mod delta_commit;
 mod delta_features;
+mod earlier_folders;
 mod encoder;
 mod existing_rows;
 mod file;
-mod float_widths;
 mod folder;
 mod other_layouts;
+mod output_types;
 mod overwrite_check;
 mod parquet_file;
 mod partition;
@@ -33,11 +34,12 @@ use datafusion::arrow::datatypes::SchemaRef;
 use self::delta::DeltaSink;
 pub use self::existing_rows::has_rows;
 use self::file::FileSink;
-pub use self::float_widths::FloatWidths;
 use self::folder::FolderSink;
+pub use self::output_types::{KeptColumns, OutputLayout, OutputTypes, TypeChoice};
 pub use self::resolve::PlannedTarget;
 pub use self::staged::{
-    RunKey, StagedSink, commit, files_read, require_free, save_files_read, stage_bad_rows, stage_input,
+    FilesRead, RunKey, StagedSink, commit, files_read, require_free, save_files_read, stage_bad_rows,
+    stage_input,
 };
 use self::target::Destination;
 pub use self::target::{IfExists, SinkFormat, SinkTarget};
@@ -132,7 +134,12 @@ impl Sink {
             Kind::Delta(sink) => sink.finish().await,
             Kind::Table(sink, target, run) => {
                 sink.finish().await?;
-                commit(&target, &run, &[PIECE.to_owned()]).await
+                let committed = commit(&target, &run, &[PIECE.to_owned()]).await;
+                if let (Err(_), Destination::Table(table)) = (&committed, &target.destination) {
+                    // Nothing repeats this commit.
+                    let _ = tokio::task::block_in_place(|| table.drop_staged(&run, PIECE));
+                }
+                committed
             }
         }
     }

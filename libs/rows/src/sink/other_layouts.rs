@@ -3,7 +3,7 @@
 use super::SinkFormat;
 use super::existing_rows::parquet_footer;
 use crate::RowsError;
-use crate::address::{EnclosingTable, Partition, PartitionValue, TableKind, partition_value};
+use crate::address::{EnclosingTable, Partition, PartitionValue, TableKind, partition_value, read_alike};
 use crate::storage::Folder;
 
 /// Returns another folder than `name` whose files readers count to the same partition. A folder that cannot be listed
@@ -31,13 +31,6 @@ pub(super) async fn same_partition(name: &str, format: SinkFormat) -> Option<Str
         }
     }
     None
-}
-
-/// Readers ignore the case of a column, and infer integers.
-fn read_alike((column, value): &PartitionValue, (other_column, other): &PartitionValue) -> bool {
-    let number = |value: &Option<String>| value.as_ref()?.parse::<i64>().ok();
-    column.eq_ignore_ascii_case(other_column)
-        && (value == other || number(value).is_some_and(|it| Some(it) == number(other)))
 }
 
 /// Returns a Parquet file that a new Delta table in `root` would leave out. The files of another run that is creating

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::existing_rows::parquet_footer;
 use super::partition::{PartitionBinding, other_values_warning};
 use super::target::Placement;
-use super::{Destination, IfExists, SinkFormat, SinkTarget, other_layouts};
+use super::{Destination, IfExists, OutputTypes, SinkFormat, SinkTarget, other_layouts};
 use crate::RowsError;
 use crate::address::{EnclosingTable, Partition, TableKind, partition_value};
 use crate::source::Source;
@@ -19,6 +19,9 @@ pub struct PlannedTarget {
     existing: Option<IfExists>,
     partition_by: Vec<String>,
     partition: Partition,
+    /// `None` if a node that would ignore them may score a part, or if only the part sees the input.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub types: Option<OutputTypes>,
 }
 
 impl SinkTarget {
@@ -155,18 +158,25 @@ impl SinkTarget {
     }
 
     /// `None` unless it is a folder or a table.
-    pub fn to_plan(&self) -> Option<PlannedTarget> {
+    pub fn to_plan(&self, types: Option<OutputTypes>) -> Option<PlannedTarget> {
         let to = match &self.destination {
             Destination::Folder(name) => name.clone(),
             Destination::Table(table) => table.written().to_owned(),
             Destination::Stdout | Destination::File(_) => return None,
         };
         let (partition_by, partition) = (self.partition_by.clone(), self.partition().clone());
-        Some(PlannedTarget { to, format: self.format, existing: self.existing, partition_by, partition })
+        Some(PlannedTarget {
+            to,
+            format: self.format,
+            existing: self.existing,
+            partition_by,
+            partition,
+            types,
+        })
     }
 
     pub fn from_plan(planned: PlannedTarget) -> Result<Self, RowsError> {
-        let PlannedTarget { to, format, existing, partition_by, partition } = planned;
+        let PlannedTarget { to, format, existing, partition_by, partition, .. } = planned;
         let destination = match crate::database::DatabaseAddress::parse(&to) {
             Some(table) => Destination::Table(table?),
             None => Destination::Folder(to),

@@ -9,14 +9,17 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 
 use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::SchemaRef;
+use futures::StreamExt;
 use serde::{Deserialize, Serialize};
 use tokio::task::{JoinHandle, block_in_place, spawn_blocking};
 
 use super::delta::{self, DeltaSink};
 use super::delta_commit::{self, UncommittedFiles};
+use super::earlier_folders::EarlierFolders;
 use super::folder::{CurrentFile, DONE, require_empty};
 use super::partition::PartitionBinding;
 use super::{Destination, IfExists, SinkFormat, SinkTarget, bad_rows};
+use crate::address::Partition;
 use crate::source::Selection;
 use crate::storage::Folder;
 use crate::{RowsError, database};
@@ -25,6 +28,8 @@ use crate::{RowsError, database};
 const STAGING: &str = "_starling";
 /// Number of batches that wait for the database.
 const BATCHES_AHEAD: usize = 4;
+/// Number of folders that are listed at the same time.
+const LISTED_AT_ONCE: usize = 16;
 /// Number of receipts kept for each job. A process that commits again after more runs than this is not
 /// recognised.
 const RECEIPTS_KEPT: usize = 50;
@@ -230,23 +235,49 @@ pub async fn stage_input(
     Ok(Some(format!("{}/{name}", folder.name)))
 }
 
-/// Names of the input files that committed runs of this job have read.
-pub async fn files_read(target: &SinkTarget, run: &RunKey) -> Result<Vec<String>, RowsError> {
-    let (_, folder, format) = opened(target).await?;
-    let of_job = |name: &String| {
+/// The input files that committed runs of a job have read.
+#[derive(Debug, Default)]
+pub struct FilesRead {
+    pub names: Vec<String>,
+    /// Whether the folders of other dates may have a newer list, but cannot be listed.
+    pub is_incomplete: bool,
+}
+
+/// Reads the newest committed list. `template` is the job's `to`, whose placeholders lead to the other dates' folders.
+pub async fn files_read(target: &SinkTarget, template: &str, run: &RunKey) -> Result<FilesRead, RowsError> {
+    let (target, own, format) = opened(target).await?;
+    let is_in_table =
+        |column: &str| format == SinkFormat::Delta && target.partition().columns().any(|it| it == column);
+    let (template, _) = Partition::at_end_of(template, is_in_table);
+    let mut earlier = EarlierFolders::from_template(template).unwrap_or_default();
+    let mut others = Vec::new();
+    while let Some(folder) = earlier.next().await? {
+        others.push(folder);
+    }
+    let number_of = |name: &str| {
         let name = name.strip_prefix(STAGING)?.strip_prefix('/')?.strip_prefix(&run.job)?;
-        name.strip_prefix('-')?.strip_suffix(".files")?.parse::<i64>().ok()
+        name.strip_prefix('-')?.strip_suffix(".files")?.parse::<i64>().ok().filter(|it| *it < run.number)
     };
-    let mut numbers: Vec<i64> = folder.below(STAGING).await?.iter().filter_map(of_job).collect();
-    numbers.sort_unstable();
-    while let Some(number) = numbers.pop() {
+    let mut lists =
+        Vec::from_iter(own.below(STAGING).await?.iter().filter_map(|it| Some((number_of(it)?, &own))));
+    let mut is_incomplete = earlier.is_denied;
+    let mut listings = futures::stream::iter(&others).map(|it| it.entries(STAGING)).buffered(LISTED_AT_ONCE);
+    for folder in &others {
+        let listing = listings.next().await.transpose()?.flatten();
+        is_incomplete |= listing.is_none();
+        let files = listing.into_iter().flat_map(|it| it.objects);
+        lists.extend(files.filter_map(|it| Some((number_of(it.location.as_ref())?, folder))));
+    }
+    lists.sort_by_key(|(number, _)| *number);
+    while let Some((number, folder)) = lists.pop() {
         let earlier = RunKey { job: run.job.clone(), number };
-        if number < run.number && is_committed(&folder, format, &earlier).await? {
+        if is_committed(folder, format, &earlier).await? {
             let names = folder.get(&earlier.files()).await?.unwrap_or_default();
-            return Ok(String::from_utf8_lossy(&names).lines().map(str::to_owned).collect());
+            let names = String::from_utf8_lossy(&names).lines().map(str::to_owned).collect();
+            return Ok(FilesRead { names, is_incomplete });
         }
     }
-    Ok(Vec::new())
+    Ok(FilesRead { names: Vec::new(), is_incomplete })
 }
 
 /// Stores the names of the input files that this run and earlier ones have read. The list is used only if the
@@ -625,7 +656,7 @@ mod tests {
             stage(&target, &run(number), &pieces[0], &[number * 10]).await;
             stage(&target, &run(number), &pieces[1], &[number * 10 + 1]).await;
             let name = format!("day-{number}.csv");
-            let known = files_read(&target, &run(number)).await.unwrap();
+            let known = files_read(&target, "", &run(number)).await.unwrap().names;
             let names = known.iter().map(String::as_str).chain([name.as_str()]);
             save_files_read(&target, &run(number), names).await.unwrap();
             // The third run is never committed.
@@ -637,6 +668,6 @@ mod tests {
         let (shown, _) = target.shared_folder().unwrap();
         let table = deltalake_core::open_table(shown.url.clone()).await.unwrap();
         assert_eq!((table.version(), table.get_file_uris().unwrap().count()), (Some(1), 4));
-        assert_eq!(files_read(&target, &run(4)).await.unwrap(), ["day-1.csv", "day-2.csv"]);
+        assert_eq!(files_read(&target, "", &run(4)).await.unwrap().names, ["day-1.csv", "day-2.csv"]);
     }
 }

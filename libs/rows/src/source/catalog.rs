@@ -288,7 +288,8 @@ impl Plan {
         }
     }
 
-    pub(super) fn is_of_database(&self) -> bool {
+    /// Whether the only part reads the database itself.
+    pub fn is_of_database(&self) -> bool {
         self.files.is_empty()
     }
 
@@ -333,7 +334,7 @@ impl Plan {
         let schema = STANDARD.decode(&self.schema).map_err(|_| damaged())?;
         let schema: SchemaRef = StreamReader::try_new(Cursor::new(schema), None)?.schema();
         let partitions = self.partitions.iter().map(PartitionColumn::from_plan).collect();
-        let found = TableSummary { schema, rows, row_bytes: self.row_bytes };
+        let found = TableSummary { schema, declared: None, rows, row_bytes: self.row_bytes };
         let (format, converted) = (self.format, Converted::of(self.format, &files).await?);
         Ok((Catalog { format, files, converted, found, partitions, notes: Vec::new() }, read))
     }

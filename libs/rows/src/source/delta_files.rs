@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::Arc;
 
 use datafusion::arrow::datatypes::Schema;
 use deltalake_core::kernel::LogicalFileView;
@@ -81,7 +82,11 @@ pub(super) async fn of(address: &str, wanted: &BTreeSet<Vec<String>>) -> Result<
             .map(|name| (name.clone(), values.remove(name).flatten().filter(|it| !it.is_empty())));
         let partitions =
             above.iter().filter(|(name, _)| !columns.contains(name)).cloned().chain(own).collect();
-        Ok(InputFile { partitions, ..InputFile::known(&name, file.size().max(0).cast_unsigned())? })
+        Ok(InputFile {
+            partitions,
+            table: Some(Arc::clone(&schema)),
+            ..InputFile::known(&name, file.size().max(0).cast_unsigned())?
+        })
     };
     let is_wanted = |file: &LogicalFileView| filters.iter().any(|filter| filter.takes(&schema, file));
     let mut files = snapshot.log_data().iter().filter(is_wanted).map(file).collect::<Result<Vec<_>, _>>()?;

@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Component, Path, PathBuf};
 
+use datafusion::arrow::datatypes::SchemaRef;
 use glob::{MatchOptions, Pattern};
 use object_store::path::Path as StorePath;
 
 use super::{delta_files, images, other_tables};
 use crate::RowsError;
 use crate::address::{self, DELTA_LOG, EnclosingTable, PartitionValue, TableKind};
-use crate::storage::{self, FileHandle, ObjectBucket, is_in_bucket};
+use crate::storage::{self, FileHandle, Folder, ObjectBucket, is_in_bucket};
 
 /// Deeper than any usual layout. The limit stops at links that point to a folder above them.
 const FOLDERS_MAX: usize = 16;
@@ -26,11 +27,13 @@ pub(super) struct InputFile {
     pub file: FileHandle,
     /// Column values from the names of the folders, such as `year=2026/`. They hold for all rows of the file.
     pub partitions: Vec<PartitionValue>,
+    /// The columns of the Delta table that the file belongs to.
+    pub table: Option<SchemaRef>,
 }
 
 impl InputFile {
     fn new(name: String, file: FileHandle) -> Self {
-        Self { partitions: partitions(Path::new(&name)), name, file }
+        Self { partitions: partitions(Path::new(&name)), name, file, table: None }
     }
 
     pub(super) fn local(path: PathBuf) -> Result<Self, RowsError> {
@@ -39,7 +42,7 @@ impl InputFile {
 
     /// An export from a database, under the name of the database.
     pub(super) fn exported(name: String, path: PathBuf) -> Self {
-        Self { name, file: FileHandle::Local(path), partitions: Vec::new() }
+        Self { name, file: FileHandle::Local(path), partitions: Vec::new(), table: None }
     }
 
     /// Ending after the first dot, such as `csv` or `csv.gz`.
@@ -62,32 +65,77 @@ impl InputFile {
 pub(super) async fn find(addresses: &[String]) -> Result<Vec<InputFile>, RowsError> {
     let mut found = Vec::new();
     for address in addresses {
-        let before = found.len();
-        let mut tables = Tables::new();
-        if let Some(table) = table_around(address).await? {
-            tables.entry(table.root).or_default().insert(table.inside);
-        } else if is_in_bucket(address) {
-            find_in_bucket(address, &mut found, &mut tables).await?;
-        } else {
-            let mut walked = Vec::new();
-            for path in paths(address)? {
-                match EnclosingTable::of_path(&path, &[TableKind::Delta]).filter(|it| is_in_log(it, &path)) {
-                    Some(table) => drop(tables.entry(table.root).or_default().insert(table.inside)),
-                    None => walk(&path, FOLDERS_MAX, &mut walked, &mut tables)
-                        .map_err(|error| RowsError::file(path.display(), error))?,
+        match find_at(address).await {
+            Err(error @ (RowsError::NoFile { .. } | RowsError::File { .. })) => {
+                let others = other_spellings(address).await;
+                if others.is_empty() {
+                    return Err(error);
+                }
+                for other in others {
+                    found.extend(find_at(&other).await?);
                 }
             }
-            for path in walked {
-                found.push(InputFile::local(path)?);
+            files => found.extend(files?),
+        }
+    }
+    Ok(found)
+}
+
+/// If the partition in an address has no folder, returns the addresses of those with the same values, such as `month=3/`
+/// for `month=03/`. Delta tables compare the values in their own types.
+async fn other_spellings(address: &str) -> Vec<String> {
+    let address = address.strip_prefix("file://").unwrap_or(address);
+    if !address.contains('=') || !matches!(table_around(address).await, Ok(None)) {
+        return Vec::new();
+    }
+    let mut spellings = vec![String::new()];
+    for segment in address.split_inclusive('/') {
+        let wanted =
+            address::partition_value(segment.trim_end_matches('/')).filter(|_| !segment.contains(PATTERN));
+        let end = if segment.ends_with('/') { "/" } else { "" };
+        for parent in std::mem::take(&mut spellings) {
+            if let Some(wanted) = &wanted
+                && let Ok(Some(folder)) = Folder::existing(if parent.is_empty() { "." } else { &parent })
+                && let Ok(mut names) = folder.partition_folders().await
+            {
+                names.retain(|name| {
+                    address::partition_value(name).is_some_and(|it| address::read_alike(&it, wanted))
+                });
+                spellings.extend(names.iter().map(|name| format!("{parent}{name}{end}")));
+            } else {
+                spellings.push(parent + segment);
             }
         }
-        other_tables::refuse_among(address, &found[before..]).await?;
-        for (table, wanted) in tables {
-            found.extend(delta_files::of(&table, &wanted).await?);
+    }
+    if spellings.iter().any(|it| it == address) { Vec::new() } else { spellings }
+}
+
+async fn find_at(address: &str) -> Result<Vec<InputFile>, RowsError> {
+    let mut found = Vec::new();
+    let mut tables = Tables::new();
+    if let Some(table) = table_around(address).await? {
+        tables.entry(table.root).or_default().insert(table.inside);
+    } else if is_in_bucket(address) {
+        find_in_bucket(address, &mut found, &mut tables).await?;
+    } else {
+        let mut walked = Vec::new();
+        for path in paths(address)? {
+            match EnclosingTable::of_path(&path, &[TableKind::Delta]).filter(|it| is_in_log(it, &path)) {
+                Some(table) => drop(tables.entry(table.root).or_default().insert(table.inside)),
+                None => walk(&path, FOLDERS_MAX, &mut walked, &mut tables)
+                    .map_err(|error| RowsError::file(path.display(), error))?,
+            }
         }
-        if found.len() == before {
-            return Err(RowsError::NoFile { path: address.clone() });
+        for path in walked {
+            found.push(InputFile::local(path)?);
         }
+    }
+    other_tables::refuse_among(address, &found).await?;
+    for (table, wanted) in tables {
+        found.extend(delta_files::of(&table, &wanted).await?);
+    }
+    if found.is_empty() {
+        return Err(RowsError::NoFile { path: address.to_owned() });
     }
     Ok(found)
 }
@@ -278,6 +326,19 @@ mod tests {
                 vec![partition("year", Some("2026")), partition("plan", Some("a b"))],
             ]
         );
+    }
+
+    #[tokio::test]
+    async fn a_partition_without_a_folder_is_found_in_another_spelling() {
+        let folder = folder(&["Month=3/day=5/a.csv", "month=03/day=06/b.csv", "month=03/day=6/c.csv"]);
+        let at = async |path: &str| find(&[folder.path().join(path).display().to_string()]).await;
+        for (path, expected) in
+            [("month=03/day=05/*.csv", "a.csv"), ("month=03/day=05", "a.csv"), ("month=03/day=06/", "b.csv")]
+        {
+            let found = at(path).await.unwrap();
+            assert_eq!(Vec::from_iter(found.iter().filter_map(|it| it.name.rsplit('/').next())), [expected]);
+        }
+        assert!(at("month=03/day=07/").await.unwrap_err().to_string().contains("month=03/day=07"));
     }
 
     #[tokio::test]

@@ -81,7 +81,12 @@ pub(super) fn select(files: &mut Vec<InputFile>, notes: &mut Vec<String>) -> boo
 pub(super) fn columns(files: &[InputFile]) -> TableSummary {
     let bytes: u64 = files.iter().map(|file| file.file.size()).sum();
     let schema = Arc::new(Schema::new(vec![Field::new(PATH, DataType::Utf8, true), column::images(IMAGE)]));
-    TableSummary { schema, rows: vec![1; files.len()], row_bytes: bytes / files.len().max(1) as u64 }
+    TableSummary {
+        schema,
+        declared: None,
+        rows: vec![1; files.len()],
+        row_bytes: bytes / files.len().max(1) as u64,
+    }
 }
 
 /// Files that cannot be read will go to `quarantine`.

@@ -2,6 +2,7 @@
 
 mod catalog;
 mod csv;
+mod declared;
 mod delta_files;
 mod files;
 mod format;
@@ -26,7 +27,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 pub use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::array::RecordBatchOptions;
-use datafusion::arrow::datatypes::{FieldRef, Schema};
+use datafusion::arrow::datatypes::{Field, FieldRef, Schema};
 use datafusion::common::Column;
 use datafusion::dataframe::DataFrame;
 use datafusion::execution::SendableRecordBatchStream;
@@ -41,12 +42,15 @@ use tempfile::{NamedTempFile, TempDir};
 pub use self::catalog::Plan;
 use self::catalog::{Catalog, CatalogTable};
 pub use self::csv::CsvForm;
+use self::declared::DeclaredColumns;
+pub(crate) use self::declared::SourceColumn;
 use self::files::InputFile;
 use self::format::InputFormat;
 pub(crate) use self::json::reader::as_json;
 pub use self::json_rows::JsonRows;
 pub(crate) use self::parquet::arrow_file::{converted, parquet_schema};
 pub(crate) use self::parquet::avro_file::turn_uuids_into_texts;
+pub(crate) use self::parquet::table::with_instants;
 use self::piped::PipedInput;
 use self::row_origins::RowOrigins;
 use self::text::hidden_columns;
@@ -56,6 +60,7 @@ use self::text::table::{TextFormat, TextOptions, TextTable};
 use crate::column::{Traits, holds_images};
 use crate::mapping::UsedColumn;
 use crate::quarantine::{Quarantine, RowOrigin, values_of};
+use crate::sink::OutputTypes;
 use crate::{RowsError, database, memory, unknown_names};
 
 /// Name of the table in SQL.
@@ -103,6 +108,11 @@ pub struct Source {
     bytes: u64,
     bytes_read: Arc<AtomicU64>,
     keeps_texts: bool,
+    declared: DeclaredColumns,
+    types: Arc<OutputTypes>,
+    /// Columns for the inference log, which keep their types.
+    logged: Vec<String>,
+    is_repeatable: bool,
     /// Copy of standard input or of a database's answer. Dropping it deletes the file.
     _spooled: Option<NamedTempFile>,
     _folder: Option<Arc<TempDir>>,
@@ -118,10 +128,16 @@ impl Source {
         {
             return Self::database(&address?, selection, 0..u64::MAX, quarantine).await;
         }
-        let catalog =
+        let mut catalog =
             Catalog::inspect(files::find(&selection.from).await?, &selection.text_options()).await?;
+        catalog.follow_table();
         let opened = catalog.open(&catalog.all(), &selection.csv, quarantine)?;
-        Ok(Self { notes: catalog.notes, ..Self::over(opened, selection, 0..u64::MAX).await? })
+        Ok(Self {
+            declared: catalog.declared(),
+            is_repeatable: true,
+            notes: catalog.notes,
+            ..Self::over(opened, selection, 0..u64::MAX).await?
+        })
     }
 
     /// Opens one part of a plan. `rows` counts the rows of the part that meet the condition.
@@ -177,7 +193,11 @@ impl Source {
                 let files = vec![InputFile::local(kept.path().to_owned())?];
                 let catalog = Catalog::inspect(files, &selection.text_options()).await?;
                 let opened = catalog.open(&catalog.all(), &selection.csv, quarantine)?;
-                Ok(Self { _spooled: Some(kept), ..Self::over(opened, selection, 0..u64::MAX).await? })
+                Ok(Self {
+                    _spooled: Some(kept),
+                    declared: catalog.declared(),
+                    ..Self::over(opened, selection, 0..u64::MAX).await?
+                })
             }
         }
     }
@@ -264,9 +284,27 @@ impl Source {
             bytes,
             bytes_read,
             keeps_texts,
+            declared: DeclaredColumns::default(),
+            types: Arc::default(),
+            logged: Vec::new(),
+            is_repeatable: false,
             _spooled: None,
             _folder: folder,
         })
+    }
+
+    /// Reads the kept columns for an output with these types.
+    pub fn with_types(self, types: Arc<OutputTypes>) -> Self {
+        Self { types, ..self }
+    }
+
+    pub(crate) fn with_logged(self, logged: Vec<String>) -> Self {
+        Self { logged, ..self }
+    }
+
+    /// Whether [`Self::open`] would find the same rows again, which it does not in a pipe or a database.
+    pub fn is_repeatable(&self) -> bool {
+        self.is_repeatable
     }
 
     /// Name and type of each column.
@@ -305,11 +343,22 @@ impl Source {
         self.keeps_texts.then(|| hidden_columns::written(name))
     }
 
-    /// Fields of the columns that are copied to the output.
-    pub(crate) fn columns_kept(&self, kept: &[String]) -> Vec<FieldRef> {
-        let finder = self.finder();
-        let places = kept.iter().filter_map(|name| finder.place(name, self.kept_as(name)).ok());
-        self.fields_at(&places.collect::<Vec<_>>())
+    /// A column of a text file that changes its type is read as cells, since the guessed type may have lost something.
+    fn kept_indexes(&self, finder: &Finder<'_>, kept: &[String]) -> Result<Vec<usize>, RowsError> {
+        let index = |name: &String| {
+            let cells = self.types.new_type(name).map(|_| hidden_columns::written(name));
+            finder.place(name, cells.or_else(|| self.kept_as(name)))
+        };
+        kept.iter().filter(|name| !self.types.leaves_out(name)).map(index).collect()
+    }
+
+    /// The columns that are copied to the output, in its types.
+    pub(crate) fn columns_kept(&self, kept: &[String]) -> Result<Vec<FieldRef>, RowsError> {
+        let retyped = |field: FieldRef| match self.types.new_type(field.name()) {
+            Some(to) => Arc::new(Field::new(field.name(), to.clone(), true)),
+            None => field,
+        };
+        Ok(self.fields_at(&self.kept_indexes(&self.finder(), kept)?).into_iter().map(retyped).collect())
     }
 
     /// Reads only the columns that feed the model and those that are copied to the output.
@@ -320,14 +369,25 @@ impl Source {
         let fed =
             fed.iter().map(|fed| finder.place(&fed.name, Some(hidden_columns::fed(&fed.name, fed.is_text))));
         let fed: Vec<usize> = fed.collect::<Result<_, _>>()?;
-        let kept: Vec<usize> =
-            kept.iter().map(|name| finder.place(name, self.kept_as(name))).collect::<Result<_, _>>()?;
+        let kept = self.kept_indexes(&finder, kept)?;
+        let logged: Vec<usize> = self
+            .logged
+            .iter()
+            .map(|name| finder.place(name, self.kept_as(name)))
+            .collect::<Result<_, _>>()?;
         let origins: Vec<usize> =
             RowOrigins::columns().into_iter().filter_map(|name| finder.0.get(name).copied()).collect();
-        let layout = Arc::new(Layout { fed: self.fields_at(&fed), kept: self.fields_at(&kept) });
+        let layout = Arc::new(Layout {
+            fed: self.fields_at(&fed),
+            kept: self.fields_at(&kept),
+            logged: self.fields_at(&logged),
+            types: Arc::clone(&self.types),
+        });
         let (mut state, plan) = self.rows.into_parts();
         state.config_mut().set_extension(absent_cells);
-        let stream = picked::read(DataFrame::new(state, plan), &[fed, kept].concat(), &origins).await?;
+        state.config_mut().set_extension(self.types);
+        let stream =
+            picked::read(DataFrame::new(state, plan), &[fed, kept, logged].concat(), &origins).await?;
         Ok(RowStream {
             stream,
             layout,
@@ -361,10 +421,13 @@ fn called(fields: Vec<FieldRef>) -> Vec<FieldRef> {
     fields.into_iter().map(called).collect()
 }
 
-/// Columns of a batch: first those that feed the model, then those that are copied to the output.
+/// Columns of a batch: first those that feed the model, then those that are copied to the output, then the logged ones.
+#[derive(Default)]
 struct Layout {
     fed: Vec<FieldRef>,
     kept: Vec<FieldRef>,
+    logged: Vec<FieldRef>,
+    types: Arc<OutputTypes>,
 }
 
 /// Rows that are being read, batch by batch.
@@ -407,7 +470,7 @@ impl PlacedBatch {
         let fields = |rows: &RecordBatch| rows.schema_ref().fields().to_vec();
         let schema = Arc::new(Schema::new([fields(fed), fields(kept)].concat()));
         let batch = RecordBatch::try_new(schema, [fed.columns(), kept.columns()].concat())?;
-        let layout = Arc::new(Layout { fed: fields(fed), kept: fields(kept) });
+        let layout = Arc::new(Layout { fed: fields(fed), kept: fields(kept), ..Layout::default() });
         Ok(Self { batch, layout, origins: RowOrigins::default(), passed: 0 })
     }
 
@@ -419,6 +482,14 @@ impl PlacedBatch {
     /// Columns that are copied to the output.
     pub fn kept(&self) -> Result<RecordBatch, RowsError> {
         self.part(self.layout.fed.len(), &self.layout.kept)
+    }
+
+    pub(crate) fn logged(&self) -> Result<RecordBatch, RowsError> {
+        self.part(self.layout.fed.len() + self.layout.kept.len(), &self.layout.logged)
+    }
+
+    pub(crate) fn output_types(&self) -> &OutputTypes {
+        &self.layout.types
     }
 
     fn part(&self, begin: usize, fields: &[FieldRef]) -> Result<RecordBatch, RowsError> {
@@ -496,11 +567,19 @@ impl Planner {
         Ok(Some(Self { catalog: Catalog::inspect(files, &selection.text_options()).await? }))
     }
 
+    /// Takes the columns of a Delta table from its schema, and not only from the files.
+    pub fn follow_table(&mut self) {
+        self.catalog.follow_table();
+    }
+
     /// Opens all rows. The caller reads the first ones to measure how fast the model scores them.
     pub async fn open(&self, selection: &Selection) -> Result<Source, RowsError> {
         let uncounted = Arc::new(Quarantine::new(None, u64::MAX));
         let opened = self.catalog.open(&self.catalog.all(), &selection.csv, uncounted)?;
-        Source::over(opened, selection, 0..u64::MAX).await
+        Ok(Source {
+            declared: self.catalog.declared(),
+            ..Source::over(opened, selection, 0..u64::MAX).await?
+        })
     }
 
     /// Plans parts of about `rows_per_part` rows. For text files that is an estimate.

@@ -8,8 +8,7 @@ use starling_control::lookups::LookedUpColumns;
 use starling_rows::RowsError;
 use starling_rows::quarantine::Quarantine;
 use starling_rows::scoring::{RowReceiver, score};
-use starling_rows::sink::FloatWidths;
-use starling_rows::sink::{self, Sink, SinkTarget};
+use starling_rows::sink::{self, KeptColumns, OutputLayout, OutputTypes, Sink, SinkTarget, TypeChoice};
 use starling_rows::source::{CsvForm, RecordBatch, Selection, Source};
 use starling_worker::scoring::local_scorer::LocalScorer;
 use starling_worker::scoring::pipeline::{Pipeline, target_of, threads};
@@ -100,6 +99,9 @@ pub(super) async fn run_to_the_end(
         scorer.model = Arc::clone(explained) as _;
     }
     let Some(target) = target else { return summary::dry_run(source, scorer, threads()).await };
+    let kept = KeptColumns { names: &scorer.mapping.kept, are_named: args.keep.is_some(), text: &args.text };
+    let types = Box::pin(output_types(&target, &source, &selection, kept)).await?;
+    let source = source.with_types(Arc::clone(&types));
     let progress = RunProgress::new(
         source.known_rows().map(known_rows),
         Box::new(source.share_read()),
@@ -111,7 +113,8 @@ pub(super) async fn run_to_the_end(
         .mapping
         .warning(scorer.model.inputs())
         .inspect(|lacking| output::remark(&format!("warning: {lacking}")));
-    let mut answers = Answers { target, kept: scorer.mapping.kept.len(), sink: None, progress, rows: 0 };
+    let mut answers =
+        Answers { target, types, kept: scorer.mapping.kept.len(), sink: None, progress, rows: 0 };
     let outcome = score(source, scorer, threads(), &mut answers).await;
     let Answers { sink, progress, rows, .. } = answers;
     progress.finish();
@@ -144,6 +147,22 @@ pub(super) async fn run_to_the_end(
         explained.warn_of_failures();
     }
     Ok(())
+}
+
+async fn output_types(
+    target: &SinkTarget,
+    source: &Source,
+    selection: &Selection,
+    kept: KeptColumns<'_>,
+) -> Result<Arc<OutputTypes>, RowsError> {
+    let mut choice = TypeChoice::new(target, "", source, kept).await?;
+    if choice.needs_verification() && source.is_repeatable() {
+        let discarded = Arc::new(Quarantine::new(None, u64::MAX));
+        choice.verify(Source::open(selection, discarded).await?, || ()).await?;
+    }
+    let (types, warnings) = choice.finish();
+    warnings.iter().for_each(|warning| warn(warning.with_quotation()));
+    Ok(types)
 }
 
 fn warn(warning: &str) {
@@ -221,23 +240,25 @@ struct Answers {
     target: SinkTarget,
     /// Number of columns that come from the input.
     kept: usize,
-    sink: Option<(Sink, FloatWidths)>,
+    types: Arc<OutputTypes>,
+    sink: Option<(Sink, OutputLayout)>,
     progress: RunProgress,
     rows: u64,
 }
 
 impl RowReceiver for Answers {
     async fn receive(&mut self, rows: RecordBatch) -> Result<(), RowsError> {
-        let (sink, widths) = match &mut self.sink {
+        let (sink, layout) = match &mut self.sink {
             Some(open) => open,
             none => {
-                let widths = FloatWidths::of(&self.target, rows.schema(), self.kept).await?;
-                widths.notice().inspect(|notice| output::remark(notice));
-                none.insert((Sink::open(&self.target, widths.schema()).await?, widths))
+                let layout = OutputLayout::new(&self.types, rows.schema_ref(), self.kept);
+                layout.warnings.iter().for_each(|warning| warn(warning.with_quotation()));
+                layout.notice().inspect(|notice| output::remark(notice));
+                none.insert((Sink::open(&self.target, layout.schema()).await?, layout))
             }
         };
         self.rows += rows.num_rows() as u64;
-        sink.write(widths.apply(rows)?).await?;
+        sink.write(layout.apply(rows)?).await?;
         self.progress.scored(self.rows);
         Ok(())
     }

@@ -18,8 +18,9 @@ use datafusion::datasource::source::DataSourceExec;
 use datafusion::datasource::table_schema::TableSchema;
 use datafusion::error::DataFusionError;
 use datafusion::logical_expr::{Expr, TableType};
-use datafusion::parquet::arrow::RowNumber;
 use datafusion::parquet::arrow::arrow_reader::{ArrowReaderMetadata, RowSelection};
+use datafusion::parquet::arrow::{ARROW_SCHEMA_META_KEY, RowNumber};
+use datafusion::parquet::file::metadata::FileMetaData;
 use datafusion::physical_plan::ExecutionPlan;
 use datafusion::scalar::ScalarValue;
 use futures::{StreamExt, TryStreamExt};
@@ -51,6 +52,8 @@ const UNIT_OF_OLD_TIMES: &str = "us";
 pub(in crate::source) struct TableSummary {
     /// Columns of all files together.
     pub schema: SchemaRef,
+    /// The columns as their writers define them, if that differs from how they are read.
+    pub declared: Option<Schema>,
     /// Number of rows in each file.
     pub rows: Vec<u64>,
     /// Average uncompressed size of a row.
@@ -82,6 +85,7 @@ pub(in crate::source) async fn inspect(files: &[InputFile]) -> Result<TableSumma
     });
     let ends: Vec<_> = futures::stream::iter(ends).buffered(LOOKED_AT_ONCE).try_collect().await?;
     let mut schemas = Vec::with_capacity(files.len());
+    let mut declared = Vec::new();
     let (mut rows, mut bytes) = (Vec::with_capacity(files.len()), 0);
     for (file, end) in files.iter().zip(ends) {
         rows.push(row_count::rows(end.metadata()).max(0).cast_unsigned());
@@ -91,11 +95,27 @@ pub(in crate::source) async fn inspect(files: &[InputFile]) -> Result<TableSumma
         let schema = Schema::new(end.schema().fields().clone());
         let columns = end.metadata().file_metadata().schema_descr();
         let times = Int96Coercer::new(columns, &schema, &TimeUnit::Microsecond).coerce();
+        if times.is_some() {
+            declared.extend(
+                with_instants(end.metadata().file_metadata(), &schema).map(|it| (file.name.as_str(), it)),
+            );
+        }
         schemas.push((file.name.as_str(), times.unwrap_or(schema)));
     }
     let schema = merged(&schemas)?;
     let row_bytes = bytes / rows.iter().sum::<u64>().max(1);
-    Ok(TableSummary { schema: Arc::new(schema), rows, row_bytes })
+    let declared = if declared.is_empty() { None } else { merged(&[schemas, declared].concat()).ok() };
+    Ok(TableSummary { schema: Arc::new(schema), declared, rows, row_bytes })
+}
+
+/// The schema with INT96 as instants, as Spark defines it. `None` if the file has none, or its Arrow schema gives the zones.
+pub(crate) fn with_instants(footer: &FileMetaData, schema: &Schema) -> Option<Schema> {
+    if footer.key_value_metadata().into_iter().flatten().any(|it| it.key == ARROW_SCHEMA_META_KEY) {
+        return None;
+    }
+    Int96Coercer::new(footer.schema_descr(), schema, &TimeUnit::Microsecond)
+        .with_timezone(Some("UTC".into()))
+        .coerce()
 }
 
 fn in_store(file: &InputFile) -> Result<(ObjectBucket, PartitionedFile), RowsError> {

@@ -28,6 +28,7 @@ use starling_tensors::categories::Cells;
 use crate::column::{self, Traits};
 use crate::number_format::{DecimalMark, NumberFormat};
 use crate::quarantine::{BadRow, Quarantine, RowOrigin, values_of};
+use crate::sink::OutputTypes;
 use crate::source::csv::{Block, ColumnSelection, CsvBlocks, CsvDialect, CsvForm, CsvReader, agreed_mark};
 use crate::source::files::InputFile;
 use crate::source::json;
@@ -117,6 +118,10 @@ enum ColumnSource {
     File,
     Number,
     Written(usize),
+    /// Replaces `Written` for a column that gets another type in the output: the cells as they are.
+    Cells(usize),
+    /// The same for a numeric type: the cells with decimal points.
+    NumberCells(usize),
     Fed(usize),
     FedText(usize),
 }
@@ -156,7 +161,7 @@ pub(in crate::source) fn inspect(
     let mut columns = TextColumns::joined(found);
     columns.has_all_keys &= files.len() <= FILES_LOOKED_AT;
     let schema = columns.into_schema(&said.texts);
-    Ok(TableSummary { schema, rows: vec![0; files.len()], row_bytes: bytes / lines.max(1) })
+    Ok(TableSummary { schema, declared: None, rows: vec![0; files.len()], row_bytes: bytes / lines.max(1) })
 }
 
 /// Recognises the columns of a single text.
@@ -338,7 +343,16 @@ impl TableProvider for TextTable {
             }
         }
         let schema = Arc::new(self.schema.project(&picked)?);
-        let picked = picked.into_iter().map(|place| self.inner.sources[place]).collect();
+        let types: Arc<OutputTypes> = state.config().get_extension().unwrap_or_default();
+        let source = |index: usize| match self.inner.sources[index] {
+            ColumnSource::Written(column) => match types.new_type(&self.inner.columns[column].name) {
+                Some(to) if to.is_numeric() => ColumnSource::NumberCells(column),
+                Some(_) => ColumnSource::Cells(column),
+                None => ColumnSource::Written(column),
+            },
+            other => other,
+        };
+        let picked = picked.into_iter().map(source).collect();
         let absent_cells = state.config().get_extension().unwrap_or_default();
         let scan = Scan { inner: Arc::clone(&self.inner), picked, schema: Arc::clone(&schema), absent_cells };
         let exec = StreamingTableExec::try_new(schema, vec![Arc::new(scan)], None, [], false, limit)?;
@@ -422,7 +436,10 @@ impl Scan {
         let mut wanted = BTreeMap::new();
         for source in &self.picked {
             match source {
-                ColumnSource::Typed(place) | ColumnSource::Written(place) => {
+                ColumnSource::Typed(place)
+                | ColumnSource::Written(place)
+                | ColumnSource::Cells(place)
+                | ColumnSource::NumberCells(place) => {
                     let _ = wanted.entry(*place).or_insert(false);
                 }
                 ColumnSource::Fed(place) | ColumnSource::FedText(place) => drop(wanted.insert(*place, true)),
@@ -531,6 +548,7 @@ impl Scan {
             let is_typed = self.inner.columns[place].kind != ColumnType::Text;
             let is_parsed = || {
                 self.picked.contains(&ColumnSource::Fed(place))
+                    || self.picked.contains(&ColumnSource::NumberCells(place))
                     || (is_typed && self.picked.contains(&ColumnSource::Typed(place)))
             };
             if let Some(value) = column.ambiguous.as_ref().filter(|_| format.mark().is_none() && is_parsed())
@@ -591,12 +609,14 @@ impl Scan {
                 }
                 // Texts are fed exactly as the file has them. Numbers get a decimal point, whatever the
                 // country.
-                ColumnSource::FedText(place) => Arc::clone(&read[place]),
+                ColumnSource::FedText(place) | ColumnSource::Cells(place) => Arc::clone(&read[place]),
                 ColumnSource::Written(place) if inner.columns[*place].kind == ColumnType::Text => {
                     Arc::clone(&read[place])
                 }
                 ColumnSource::Written(place) => rewritten(place, NumberFormat::for_output),
-                ColumnSource::Fed(place) => rewritten(place, NumberFormat::for_parsing),
+                ColumnSource::Fed(place) | ColumnSource::NumberCells(place) => {
+                    rewritten(place, NumberFormat::for_parsing)
+                }
                 ColumnSource::Partition(place) => {
                     let value =
                         one.file.map_or(ScalarValue::Null, |file| inner.partitions[*place].value(file));

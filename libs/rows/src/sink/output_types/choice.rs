@@ -1,0 +1,177 @@
+//! Chooses the types of the kept columns before any row is scored.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use datafusion::arrow::datatypes::DataType;
+use starling_reason::Reason;
+
+use super::existing::ExistingColumns;
+use super::{Columns, Conversion, Kind, OutputTypes, messages};
+use crate::RowsError;
+use crate::convert::{always_converts, is_same};
+use crate::sink::{Destination, SinkTarget};
+use crate::source::{Source, SourceColumn};
+
+/// The input columns that are copied to the output.
+#[derive(Clone, Copy)]
+pub struct KeptColumns<'a> {
+    pub names: &'a [String],
+    /// Whether the user has listed them in `keep`.
+    pub are_named: bool,
+    /// The columns that the user wants as text.
+    pub text: &'a [String],
+}
+
+/// The types of an output while they are being decided. A folder takes every row, so its types apply only to the columns in
+/// which [`Self::verify`] has converted all values.
+pub struct TypeChoice {
+    types: OutputTypes,
+    unverified: OutputTypes,
+    /// The types of the input, for the columns that the output's files will have.
+    own: Columns,
+    disputed: Vec<String>,
+}
+
+impl TypeChoice {
+    /// The target must be resolved. `template` is a job's `to` with its placeholders, or empty.
+    pub async fn new(
+        target: &SinkTarget,
+        template: &str,
+        source: &Source,
+        kept: KeptColumns<'_>,
+    ) -> Result<Self, RowsError> {
+        let destination = match &target.destination {
+            Destination::Folder(name) | Destination::File(name) => name.clone(),
+            Destination::Table(table) => table.to_string(),
+            Destination::Stdout => "standard output".to_owned(),
+        };
+        let mut existing = ExistingColumns::read(target).await?;
+        let kind = existing.kind;
+        let is_folder = matches!(kind, Kind::Folder { .. });
+        if is_folder {
+            existing.add_earlier(&destination, template).await?;
+        }
+        let mut types =
+            OutputTypes { destination, kind, are_named: kept.are_named, ..OutputTypes::default() };
+        let mut unverified = OutputTypes::default();
+        let mut own = Columns::new();
+        let may_leave_out = !kept.are_named && matches!(kind, Kind::Delta | Kind::Database { .. });
+        // The sink decides about a name that differs only in case.
+        let in_table: HashSet<String> = existing.types.keys().map(|name| name.to_lowercase()).collect();
+        for column in source.describe(kept.names) {
+            let name = column.name;
+            // The sink compares these with the address, and writes the address's value.
+            let is_in_address = target.partition().columns().any(|it| it == name);
+            if is_in_address && kind != Kind::NewDelta {
+                continue;
+            }
+            if may_leave_out && !in_table.contains(&name.to_lowercase()) {
+                types.left_out.insert(name.clone());
+                continue;
+            }
+            if is_folder && !existing.types.is_empty() {
+                own.insert(name.clone(), column.data_type.clone());
+            }
+            let known = existing.types.get(name);
+            if known.is_some_and(|it| is_same(column.data_type, it)) && kind != Kind::NewDelta {
+                continue;
+            }
+            let declared = declared_type(&existing, &column);
+            let is_partition = column.is_partition || existing.partitions.contains(name);
+            if let Some(to) = declared.clone() {
+                types.conversions.insert(name.clone(), Conversion { declared: None, to, is_partition });
+            }
+            let stays_text = is_folder
+                && column.has_cells
+                && kept.text.iter().any(|it| it.to_lowercase() == name.to_lowercase());
+            if let Some(to) = known.filter(|to| !stays_text && follows(&existing, &column, to)) {
+                let is_certain = always_converts(column.data_type, to) || column.has_cells && to.is_string();
+                let chosen = if is_folder && !is_certain { &mut unverified } else { &mut types };
+                let declared = declared.filter(|_| !is_partition);
+                chosen
+                    .conversions
+                    .insert(name.clone(), Conversion { declared, to: to.clone(), is_partition });
+            }
+        }
+        if kind == Kind::Delta || is_folder && !kept.are_named {
+            let is_optional =
+                |name: &&String| !existing.partitions.contains(name) && !existing.required.contains(name);
+            types.optional = existing.types.keys().filter(is_optional).cloned().collect();
+        }
+        own.retain(|name, _| existing.types.contains_key(name) || !existing.partitions.contains(name));
+        types.existing = existing.types;
+        Ok(Self { types, unverified, own, disputed: existing.disputed })
+    }
+
+    pub fn needs_verification(&self) -> bool {
+        !self.unverified.conversions.is_empty()
+    }
+
+    /// Reads all rows of the columns whose types differ from the folders'.
+    pub async fn verify(&mut self, source: Source, mut on_batch: impl FnMut()) -> Result<(), RowsError> {
+        let unverified = std::mem::take(&mut self.unverified);
+        let mut passing = unverified.conversions.clone();
+        let names = Vec::from_iter(passing.keys().cloned());
+        let mut batches = source.with_types(Arc::new(unverified)).read(&[], &names).await?;
+        while !passing.is_empty()
+            && let Some(batch) = batches.next().await
+        {
+            let rows = match batch {
+                Ok(batch) => batch.kept()?,
+                Err(error @ RowsError::Storage { .. }) => return Err(error),
+                // Ambiguous numbers may still be readable in the file's own types. If not, scoring reports the error.
+                Err(_) => return Ok(()),
+            };
+            for (name, values) in names.iter().zip(rows.columns()) {
+                if passing.get(name).is_some_and(|it| !it.apply(values).is_ok_and(|it| it.invalid.is_empty()))
+                {
+                    passing.remove(name);
+                }
+            }
+            on_batch();
+        }
+        self.types.conversions.extend(passing);
+        Ok(())
+    }
+
+    /// Returns the types, and the warnings about the kept columns.
+    pub fn finish(self) -> (Arc<OutputTypes>, Vec<Reason>) {
+        let Self { types, own, disputed, .. } = self;
+        let written = own.iter().map(|(name, own)| (name, types.new_type(name).unwrap_or(own)));
+        let mut warnings = types.differences(written, types.are_named);
+        warnings.extend(messages::left_out(&Vec::from_iter(&types.left_out)));
+        warnings.extend(messages::disputed(&Vec::from_iter(&disputed), types.are_named));
+        (Arc::new(types), warnings)
+    }
+}
+
+/// Whether the column is converted to `to`, its type in the destination.
+fn follows(existing: &ExistingColumns, column: &SourceColumn<'_>, to: &DataType) -> bool {
+    match existing.kind {
+        // A table keeps its partition columns even if all rows are replaced.
+        Kind::NewDelta => {
+            existing.partitions.contains(column.name) || column.data_type.is_null() && !to.is_null()
+        }
+        Kind::Database { has_types: true } if column.has_cells && to.is_string() => true,
+        kind => kind.needs_conversion(column.data_type, to),
+    }
+}
+
+/// The type that the column gets unless the destination has one; `None` for that of the files.
+fn declared_type(existing: &ExistingColumns, column: &SourceColumn<'_>) -> Option<DataType> {
+    let Some(declared) = column.declared else {
+        // A column without a type could never take a later day's values.
+        return (existing.is_followed && column.data_type.is_null()).then_some(DataType::Utf8);
+    };
+    let known = existing.types.get(column.name);
+    let is_accepted = known.is_none_or(|it| is_same(declared, it));
+    let applies = match existing.kind {
+        Kind::NewDelta if column.is_partition => is_accepted,
+        _ if column.is_partition || !always_converts(column.data_type, declared) => false,
+        // The server would move an instant into its own zone for a column without one.
+        Kind::Database { .. } => is_accepted || known.is_some_and(DataType::is_string),
+        _ => true,
+    };
+    applies.then(|| declared.clone())
+}

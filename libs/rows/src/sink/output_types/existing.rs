@@ -1,0 +1,150 @@
+//! Reads the columns that a destination has before a run.
+
+use datafusion::arrow::datatypes::{DataType, Fields};
+use datafusion::parquet::arrow::parquet_to_arrow_schema;
+use indexmap::IndexMap;
+
+use super::{Columns, Kind};
+use crate::RowsError;
+use crate::address::{is_hidden, partition_value};
+use crate::convert::{is_same, plain};
+use crate::sink::earlier_folders::EarlierFolders;
+use crate::sink::existing_rows::parquet_footer;
+use crate::sink::{Destination, IfExists, SinkFormat, SinkTarget, delta};
+use crate::source::with_instants;
+use crate::storage::Folder;
+
+/// Number of earlier folders whose types count.
+const FOLDERS_COMPARED: usize = 16;
+
+#[derive(Default)]
+pub(super) struct ExistingColumns {
+    pub kind: Kind,
+    pub types: Columns,
+    /// The partition columns of a Delta table, or those in the path of a folder.
+    pub partitions: Vec<String>,
+    /// The columns that must not be null.
+    pub required: Vec<String>,
+    /// The columns whose types differ among the earlier folders.
+    pub disputed: Vec<String>,
+    /// Whether later runs will follow the types of this one.
+    pub is_followed: bool,
+}
+
+impl ExistingColumns {
+    /// Without the folders of other dates. The target must be resolved.
+    pub(super) async fn read(target: &SinkTarget) -> Result<Self, RowsError> {
+        match (&target.destination, target.format) {
+            (Destination::Table(table), _) => {
+                let (kind, types) = match tokio::task::block_in_place(|| table.columns())? {
+                    Some(table) => {
+                        (Kind::Database { has_types: table.has_types }, types_of(table.schema.fields()))
+                    }
+                    None => Default::default(),
+                };
+                Ok(Self { kind, types, is_followed: true, ..Self::default() })
+            }
+            (Destination::Folder(name), Some(SinkFormat::Delta)) => Self::read_delta(target, name).await,
+            (Destination::Folder(name), Some(SinkFormat::Parquet)) => {
+                let own = match Folder::existing(name)? {
+                    Some(folder) if target.existing == Some(IfExists::Append) => types_in(&folder).await?,
+                    _ => None,
+                };
+                Ok(Self {
+                    kind: Kind::Folder { is_appended: own.is_some() },
+                    types: own.unwrap_or_default(),
+                    partitions: name
+                        .split('/')
+                        .filter_map(partition_value)
+                        .map(|(column, _)| column)
+                        .collect(),
+                    ..Self::default()
+                })
+            }
+            _ => Ok(Self::default()),
+        }
+    }
+
+    async fn read_delta(target: &SinkTarget, name: &str) -> Result<Self, RowsError> {
+        let new = Self { kind: Kind::NewDelta, is_followed: true, ..Self::default() };
+        let Some(folder) = Folder::existing(name)? else { return Ok(new) };
+        let Some(table) = delta::writable(&folder, target).await? else { return Ok(new) };
+        let snapshot = table.snapshot().map_err(|error| RowsError::storage(name, error))?;
+        let schema = snapshot.snapshot().arrow_schema();
+        Ok(Self {
+            kind: if delta::keeps_columns(&table, target) { Kind::Delta } else { Kind::NewDelta },
+            types: types_of(schema.fields()),
+            partitions: snapshot.metadata().partition_columns().to_vec(),
+            required: schema
+                .fields()
+                .iter()
+                .filter(|it| !it.is_nullable())
+                .map(|it| it.name().clone())
+                .collect(),
+            ..new
+        })
+    }
+
+    /// Adds each column's commonest type in the other dates' folders. A folder that is appended to keeps its own types.
+    pub(super) async fn add_earlier(&mut self, name: &str, template: &str) -> Result<(), RowsError> {
+        let earlier =
+            EarlierFolders::from_template(template).or_else(|| EarlierFolders::from_partition(name));
+        let Some(earlier) = earlier else { return Ok(()) };
+        self.is_followed = true;
+        let mut votes: IndexMap<String, Vec<DataType>> = IndexMap::new();
+        for (column, data_type) in newest_types(earlier, name).await?.into_iter().flatten() {
+            votes.entry(column).or_default().push(data_type);
+        }
+        for (column, types) in votes {
+            let count = |one: &DataType| types.iter().filter(|other| is_same(one, other)).count();
+            // The last maximum wins, which is the newest.
+            let Some(commonest) = types.iter().rev().max_by_key(|it| count(it)) else { continue };
+            if count(self.types.entry(column.clone()).or_insert_with(|| commonest.clone())) < types.len() {
+                self.disputed.push(column);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The columns of the newest folders other than `own`, the newest first.
+async fn newest_types(mut earlier: EarlierFolders, own: &str) -> Result<Vec<Columns>, RowsError> {
+    let own = Folder::existing(own)?.map(|folder| folder.url);
+    let mut found = Vec::new();
+    loop {
+        let mut folders = Vec::new();
+        while found.len() + folders.len() < FOLDERS_COMPARED
+            && let Some(folder) = earlier.next().await?
+        {
+            if own.as_ref() != Some(&folder.url) {
+                folders.push(folder);
+            }
+        }
+        if folders.is_empty() {
+            return Ok(found);
+        }
+        found
+            .extend(futures::future::try_join_all(folders.iter().map(types_in)).await?.into_iter().flatten());
+    }
+}
+
+/// The columns that have a type in the folder's oldest Parquet file; `None` if there is none, or it cannot be read.
+async fn types_in(folder: &Folder) -> Result<Option<Columns>, RowsError> {
+    let files =
+        folder.entries("").await?.into_iter().flat_map(|it| it.objects).map(|it| it.location.to_string());
+    let Some(oldest) = files.filter(|it| it.ends_with(".parquet") && !is_hidden(it)).min() else {
+        return Ok(None);
+    };
+    let Ok(Some(footer)) = parquet_footer(folder, &oldest).await else { return Ok(None) };
+    let footer = footer.file_metadata();
+    let Ok(schema) = parquet_to_arrow_schema(footer.schema_descr(), footer.key_value_metadata()) else {
+        return Ok(None);
+    };
+    let mut types = types_of(with_instants(footer, &schema).unwrap_or(schema).fields());
+    types.retain(|_, data_type| !data_type.is_null());
+    Ok(Some(types))
+}
+
+fn types_of(fields: &Fields) -> Columns {
+    fields.iter().map(|field| (field.name().clone(), plain(field.data_type()))).collect()
+}

@@ -1,0 +1,151 @@
+//! Fits scored rows to their destination: converts the model's outputs, orders the columns and adds the missing ones.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use datafusion::arrow::array::{ArrayRef, AsArray, RecordBatch, new_null_array};
+use datafusion::arrow::compute::cast;
+use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Float64Type, Schema, SchemaRef};
+use starling_reason::Reason;
+
+use super::{Kind, OutputTypes, messages};
+use crate::RowsError;
+use crate::convert::{Lossy, convert_all};
+use crate::mapping::from_tensors::OUTPUT_PREFIX;
+
+/// The numbers are indexes of columns in the scored rows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    Copied(usize),
+    Converted(usize),
+    /// FP64 becomes FP32. The columns that are kept from the input are never rounded.
+    Rounded(usize),
+    Null,
+}
+
+pub struct OutputLayout {
+    destination: String,
+    schema: SchemaRef,
+    /// One for each column of the schema; empty if the rows fit as they are.
+    origins: Vec<Origin>,
+    /// About outputs that differ from those in earlier folders.
+    pub warnings: Vec<Reason>,
+}
+
+impl OutputLayout {
+    /// `kept` is the number of kept columns in the mapping.
+    pub fn new(types: &OutputTypes, rows: &Schema, kept: usize) -> Self {
+        let kept = kept.saturating_sub(types.left_out.len());
+        let column = |(index, field): (usize, &FieldRef)| {
+            if index < kept { (Arc::clone(field), Origin::Copied(index)) } else { output(types, rows, index) }
+        };
+        let mut columns = Vec::from_iter(rows.fields().iter().enumerate().map(column));
+        let warnings =
+            types.differences(columns.iter().skip(kept).map(|(it, _)| (it.name(), it.data_type())), true);
+        if !types.optional.is_empty() {
+            let present: HashSet<String> = columns.iter().map(|(field, _)| field.name().clone()).collect();
+            let missing = types
+                .existing
+                .iter()
+                .filter(|(name, _)| !present.contains(*name) && types.optional.contains(*name));
+            columns.extend(
+                missing.map(|(name, it)| (Arc::new(Field::new(name, it.clone(), true)), Origin::Null)),
+            );
+            columns.sort_by_key(|(field, _)| types.existing.get_index_of(field.name()).unwrap_or(usize::MAX));
+        }
+        let (fields, mut origins): (Vec<FieldRef>, Vec<Origin>) = columns.into_iter().unzip();
+        if fields[..] == rows.fields()[..] {
+            origins.clear();
+        }
+        let schema = Arc::new(Schema::new_with_metadata(fields, rows.metadata().clone()));
+        Self { destination: types.destination.clone(), schema, origins, warnings }
+    }
+
+    pub fn schema(&self) -> SchemaRef {
+        Arc::clone(&self.schema)
+    }
+
+    /// `None` if no value is rounded.
+    pub fn notice(&self) -> Option<String> {
+        let rounded =
+            self.schema.fields().iter().zip(&self.origins).filter(|(_, it)| matches!(it, Origin::Rounded(_)));
+        let names = Vec::from_iter(rounded.map(|(field, _)| field.name().as_str()));
+        (!names.is_empty()).then(|| {
+            format!("the destination has FP32 for {}, so the model's FP64 is rounded", names.join(", "))
+        })
+    }
+
+    /// Fails if the destination cannot hold an output.
+    pub fn apply(&self, rows: RecordBatch) -> Result<RecordBatch, RowsError> {
+        if self.origins.is_empty() {
+            return Ok(rows);
+        }
+        let values = |index: usize| {
+            rows.columns().get(index).ok_or_else(|| {
+                RowsError::Model("it has fewer outputs for some rows than for others".to_owned())
+            })
+        };
+        let mut columns = Vec::with_capacity(self.origins.len());
+        for (field, origin) in self.schema.fields().iter().zip(&self.origins) {
+            let to = field.data_type();
+            columns.push(match *origin {
+                Origin::Copied(index) => Arc::clone(values(index)?),
+                Origin::Converted(index) => convert_all(values(index)?, to).map_err(|Lossy| {
+                    RowsError::file(&self.destination, messages::too_narrow(field.name(), true, to))
+                })?,
+                Origin::Rounded(index) if is_beyond_fp32(values(index)?) => {
+                    let problem =
+                        "an output is too large for the FP32 that the destination has; write elsewhere";
+                    return Err(RowsError::file(&self.destination, format!("'{}': {problem}", field.name())));
+                }
+                Origin::Rounded(index) => cast(values(index)?, to)?,
+                Origin::Null => new_null_array(to, rows.num_rows()),
+            });
+        }
+        Ok(RecordBatch::try_new(self.schema(), columns)?)
+    }
+}
+
+fn output(types: &OutputTypes, rows: &Schema, index: usize) -> (FieldRef, Origin) {
+    let mut field = Arc::clone(&rows.fields()[index]);
+    // An output keeps its column on a day that lacks the input column with its name.
+    let prefixed = format!("{OUTPUT_PREFIX}{}", field.name());
+    if types.optional.contains(&prefixed) && rows.fields().find(&prefixed).is_none() {
+        field = Arc::new(Arc::unwrap_or_clone(field).with_name(prefixed));
+    }
+    let known = types.existing.get(field.name());
+    let Some(to) = known.filter(|to| types.kind.needs_conversion(field.data_type(), to)) else {
+        return (field, Origin::Copied(index));
+    };
+    match (types.kind, element(field.data_type()), element(to)) {
+        (Kind::Delta | Kind::Folder { is_appended: true }, DataType::Float64, DataType::Float32) => {
+            (with_element(&field, &DataType::Float32), Origin::Rounded(index))
+        }
+        (Kind::Folder { .. }, DataType::Float32, DataType::Float64) => {
+            (with_element(&field, &DataType::Float64), Origin::Converted(index))
+        }
+        // A folder refuses no row, and outputs cannot be checked beforehand.
+        (Kind::Folder { .. }, ..) => (field, Origin::Copied(index)),
+        _ => (Arc::new(Field::new(field.name(), to.clone(), true)), Origin::Converted(index)),
+    }
+}
+
+fn element(data_type: &DataType) -> &DataType {
+    if let DataType::List(inner) = data_type { element(inner.data_type()) } else { data_type }
+}
+
+fn with_element(field: &FieldRef, wanted: &DataType) -> FieldRef {
+    let data_type = match field.data_type() {
+        DataType::List(inner) => DataType::List(with_element(inner, wanted)),
+        _ => wanted.clone(),
+    };
+    Arc::new((**field).clone().with_data_type(data_type))
+}
+
+fn is_beyond_fp32(values: &ArrayRef) -> bool {
+    if let Some(lists) = values.as_list_opt::<i32>() {
+        return is_beyond_fp32(lists.values());
+    }
+    let mut numbers = values.as_primitive_opt::<Float64Type>().into_iter().flatten().flatten();
+    numbers.any(|number| number.is_finite() && (number as f32).is_infinite())
+}

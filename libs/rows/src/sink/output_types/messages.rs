@@ -1,0 +1,67 @@
+//! Errors and warnings about the types of an output. A description names columns only if `are_named` allows it.
+
+use datafusion::arrow::datatypes::DataType;
+use starling_reason::Reason;
+
+use crate::typing::shortened;
+
+/// The warnings are stored with the run, whose size is limited.
+const NAMES_MAX: usize = 3;
+const REMEDIES: &str =
+    "change the column's type, leave it out with `keep`, or score this date first into an empty destination";
+
+fn about(columns: &[&String], are_named: bool, text: impl Fn(&str) -> String) -> Reason {
+    let names =
+        Vec::from_iter(columns.iter().take(NAMES_MAX).map(|it| format!("'{}'", shortened(it)))).join(", ");
+    let message = text(&match columns.len() {
+        1 => format!("column {names}"),
+        count if count <= NAMES_MAX => format!("columns {names}"),
+        count => format!("columns {names} and {} more", count - NAMES_MAX),
+    });
+    if are_named {
+        return message.into();
+    }
+    Reason::quoting(text(if columns.len() == 1 { "a column" } else { "some columns" }), message)
+}
+
+fn warning(columns: &[&String], are_named: bool, text: impl Fn(&str) -> String) -> Option<Reason> {
+    (!columns.is_empty()).then(|| about(columns, are_named, text))
+}
+
+pub(super) fn too_narrow(column: &String, is_named: bool, to: &DataType) -> Reason {
+    // The fields of an object may be named by the data.
+    let to = if to.is_nested() { "type".to_owned() } else { to.to_string() };
+    about(&[column], is_named, |it| {
+        format!("{it} has a value that the destination's {to} cannot hold; {REMEDIES}")
+    })
+}
+
+pub(super) fn changed(columns: &[&String], are_named: bool) -> Option<Reason> {
+    warning(columns, are_named, |it| {
+        format!(
+            "the output has another type than earlier files in {it}, so readers of all folders may fail or misread it; {REMEDIES}"
+        )
+    })
+}
+
+pub(super) fn added(columns: &[&String], are_named: bool) -> Option<Reason> {
+    warning(columns, are_named, |it| {
+        format!("earlier files lack {it} of the output, so readers of all folders must merge their schemas")
+    })
+}
+
+pub(super) fn disputed(columns: &[&String], are_named: bool) -> Option<Reason> {
+    warning(columns, are_named, |it| {
+        format!(
+            "the earlier folders disagree on the type of {it}, so readers of all folders may fail or misread them"
+        )
+    })
+}
+
+pub(super) fn left_out(columns: &[&String]) -> Option<Reason> {
+    warning(columns, false, |it| {
+        format!(
+            "the output leaves out {it} of the input, which the table lacks; extend the table, or choose the columns with `keep`"
+        )
+    })
+}

@@ -1,0 +1,158 @@
+//! One rule types an output column: the destination's type, else the source table's, else the file's. It concerns only the
+//! output, so the model and `where` see the types of the files.
+
+mod choice;
+mod existing;
+mod layout;
+mod messages;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use datafusion::arrow::array::{ArrayRef, RecordBatch};
+use datafusion::arrow::datatypes::{DataType, Field, Schema};
+use indexmap::IndexMap;
+use serde::{Deserialize, Serialize};
+use starling_reason::Reason;
+
+pub use self::choice::{KeptColumns, TypeChoice};
+use self::existing::ExistingColumns;
+pub use self::layout::OutputLayout;
+use super::{Destination, SinkTarget, delta};
+use crate::RowsError;
+use crate::convert::{Converted, Lossy, convert, convert_all, is_same, plain, without_padding};
+use crate::mapping::to_tensors::WrongRows;
+
+type Columns = IndexMap<String, DataType>;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+enum Kind {
+    /// There are no types to follow.
+    #[default]
+    Untyped,
+    /// A Delta table whose columns the run decides.
+    NewDelta,
+    Delta,
+    Database {
+        has_types: bool,
+    },
+    /// Parquet files.
+    Folder {
+        is_appended: bool,
+    },
+}
+
+impl Kind {
+    /// Whether values must be converted before the sink gets them for this column.
+    fn needs_conversion(self, values: &DataType, column: &DataType) -> bool {
+        use DataType::{Boolean, Date32, Null, Time64, Timestamp, Utf8};
+        match self {
+            _ if is_same(values, column) => false,
+            Self::Untyped | Self::NewDelta | Self::Database { has_types: false } => false,
+            Self::Delta => values.is_null() || !delta::accepts(values, column),
+            // The server converts the rest. pandas saves an empty column of any kind as floats.
+            Self::Database { has_types: true } => {
+                let is_text = matches!(plain(values), Utf8 | Null);
+                match column {
+                    Boolean | Date32 | Time64(_) | Timestamp(..) => is_text || values.is_floating(),
+                    _ => is_text && column.is_numeric(),
+                }
+            }
+            Self::Folder { .. } => true,
+        }
+    }
+}
+
+/// The types of a run's output. They are found once, and the plan of a job carries them to all parts.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OutputTypes {
+    destination: String,
+    kind: Kind,
+    /// The columns of the destination.
+    existing: Columns,
+    /// Those that are null if the rows lack them.
+    optional: BTreeSet<String>,
+    /// The kept columns that change their type.
+    conversions: BTreeMap<String, Conversion>,
+    /// The input columns that a table lacks.
+    left_out: BTreeSet<String>,
+    /// Whether the user has named the kept columns. Otherwise their names may be values of a file without a header.
+    are_named: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Conversion {
+    /// The source table's type, which the values get first.
+    declared: Option<DataType>,
+    to: DataType,
+    /// A partition is compared by value, so `03` fits an integer.
+    is_partition: bool,
+}
+
+impl Conversion {
+    fn apply(&self, values: &ArrayRef) -> Result<Converted, Lossy> {
+        match &self.declared {
+            Some(declared) => convert(&convert_all(values, declared)?, &self.to),
+            None if self.is_partition && self.to.is_integer() => convert(&without_padding(values)?, &self.to),
+            None => convert(values, &self.to),
+        }
+    }
+}
+
+impl OutputTypes {
+    /// Only adjusts the float widths of outputs, as nodes do that know no types in a plan.
+    pub async fn float_widths(target: &SinkTarget) -> Result<Self, RowsError> {
+        let Destination::Folder(name) = &target.destination else { return Ok(Self::default()) };
+        let ExistingColumns { kind, types, .. } = ExistingColumns::read(target).await?;
+        let kind = if kind == Kind::Delta { Kind::Folder { is_appended: true } } else { kind };
+        Ok(Self { destination: name.clone(), kind, existing: types, ..Self::default() })
+    }
+
+    pub(crate) fn leaves_out(&self, column: &str) -> bool {
+        self.left_out.contains(column)
+    }
+
+    /// `None` if the kept column stays as it is.
+    pub(crate) fn new_type(&self, column: &str) -> Option<&DataType> {
+        self.conversions.get(column).map(|it| &it.to)
+    }
+
+    /// Fails if a column cannot hold a valid value, because dropping such rows would go unnoticed.
+    pub(crate) fn convert_kept(&self, kept: RecordBatch) -> Result<(RecordBatch, WrongRows), RowsError> {
+        let mut invalid = WrongRows::new();
+        if self.conversions.is_empty() {
+            return Ok((kept, invalid));
+        }
+        let mut fields = kept.schema_ref().fields().to_vec();
+        let mut columns = kept.columns().to_vec();
+        for (field, values) in fields.iter_mut().zip(&mut columns) {
+            let name = field.name();
+            let Some(conversion) = self.conversions.get(name) else { continue };
+            let converted = conversion.apply(values).map_err(|Lossy| {
+                RowsError::file(&self.destination, messages::too_narrow(name, self.are_named, &conversion.to))
+            })?;
+            for (row, reason) in converted.invalid {
+                invalid.entry(row).or_insert_with(|| (name.clone(), reason));
+            }
+            *values = converted.values;
+            *field = Arc::new(Field::new(name, conversion.to.clone(), true));
+        }
+        Ok((RecordBatch::try_new(Arc::new(Schema::new(fields)), columns)?, invalid))
+    }
+
+    /// Warnings about the columns that differ from those of the earlier folders.
+    fn differences<'a>(
+        &self,
+        columns: impl Iterator<Item = (&'a String, &'a DataType)>,
+        are_named: bool,
+    ) -> Vec<Reason> {
+        if !matches!(self.kind, Kind::Folder { .. }) || self.existing.is_empty() {
+            return Vec::new();
+        }
+        let differing =
+            columns.filter(|(name, own)| !self.existing.get(*name).is_some_and(|it| is_same(own, it)));
+        let (changed, added): (Vec<&String>, Vec<&String>) =
+            differing.map(|(name, _)| name).partition(|name| self.existing.contains_key(*name));
+        messages::changed(&changed, are_named).into_iter().chain(messages::added(&added, are_named)).collect()
+    }
+}

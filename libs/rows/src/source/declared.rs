@@ -1,0 +1,89 @@
+//! The types that a source table declares. Its files may have other types, or lack a column that was added later.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+
+use datafusion::arrow::datatypes::{DataType, Schema};
+
+use super::catalog::Catalog;
+use super::files::InputFile;
+use super::parquet::merged_schema::merged;
+use super::{Source, hidden_columns};
+use crate::column::only_declared;
+use crate::convert::{is_same, plain};
+
+/// The facts that decide the type of a kept column in the output.
+pub(crate) struct SourceColumn<'a> {
+    pub name: &'a String,
+    pub data_type: &'a DataType,
+    /// `None` unless the source declares another type.
+    pub declared: Option<&'a DataType>,
+    /// Whether the values come from the names of folders, or from a table's log.
+    pub is_partition: bool,
+    /// Whether the values can be read as a text file has them.
+    pub has_cells: bool,
+}
+
+#[derive(Default)]
+pub(super) struct DeclaredColumns {
+    /// The type in which a column is read, and the declared one.
+    types: HashMap<String, (DataType, DataType)>,
+    partitions: Vec<String>,
+}
+
+/// The columns of the Delta tables that the files belong to; `None` if there are other files.
+fn table_schema(files: &[InputFile]) -> Option<Schema> {
+    let mut tables: Vec<_> = files.iter().map(|file| file.table.as_ref()).collect::<Option<_>>()?;
+    tables.dedup_by(|one, other| Arc::ptr_eq(one, other));
+    merged(&Vec::from_iter(tables.into_iter().map(|it| ("", Schema::clone(it))))).ok()
+}
+
+impl Catalog {
+    /// Declares the types of a Delta table, and adds its columns that the files lack.
+    pub(super) fn follow_table(&mut self) {
+        let Some(table) = table_schema(&self.files) else { return };
+        let stored = self.found.schema.fields();
+        let names = stored.iter().map(|it| it.name()).chain(self.partitions.iter().map(|it| &it.name));
+        let names: HashSet<String> = names.map(|name| name.to_lowercase()).collect();
+        let missing = table.fields().iter().filter(|it| !names.contains(&it.name().to_lowercase()));
+        let missing = missing.map(|it| Arc::new(only_declared(it.name(), plain(it.data_type()))));
+        let fields = Vec::from_iter(stored.iter().cloned().chain(missing));
+        self.found.schema = Arc::new(Schema::new(fields));
+        self.found.declared = Some(table);
+    }
+
+    pub(super) fn declared(&self) -> DeclaredColumns {
+        let partitions = self.partitions.iter().map(|it| it.name.clone()).collect();
+        let Some(declared) = &self.found.declared else {
+            return DeclaredColumns { types: HashMap::new(), partitions };
+        };
+        let declared: HashMap<_, _> =
+            declared.fields().iter().map(|it| (it.name(), it.data_type())).collect();
+        let fields =
+            self.found.schema.fields().iter().cloned().chain(self.partitions.iter().map(|it| it.field()));
+        let types = fields.filter_map(|field| {
+            let other = declared.get(field.name()).filter(|it| !is_same(field.data_type(), it))?;
+            Some((field.name().clone(), (field.data_type().clone(), plain(other))))
+        });
+        DeclaredColumns { types: types.collect(), partitions }
+    }
+}
+
+impl Source {
+    pub(crate) fn describe<'a>(&'a self, names: &'a [String]) -> Vec<SourceColumn<'a>> {
+        let finder = self.finder();
+        let describe = |name: &'a String| {
+            let data_type = self.rows.schema().fields()[*finder.0.get(name.as_str())?].data_type();
+            // A query may have given the column another type.
+            let declared = self.declared.types.get(name).filter(|(read, _)| read == data_type);
+            Some(SourceColumn {
+                name,
+                data_type,
+                declared: declared.map(|(_, declared)| declared),
+                is_partition: self.declared.partitions.contains(name),
+                has_cells: finder.0.contains_key(hidden_columns::written(name).as_str()),
+            })
+        };
+        names.iter().filter_map(describe).collect()
+    }
+}
