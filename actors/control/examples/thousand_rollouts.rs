@@ -111,6 +111,7 @@ fn start(log: &mut Log, number: usize) -> Result<()> {
     for _ in 0..4 {
         let created = log.apply(Command::Model(ModelCommand::RegisterVersion {
             packages: None,
+            contract: None,
             model: model.parse()?,
             label: None,
             digest: ArtifactDigest::new([7; 32]),

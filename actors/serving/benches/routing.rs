@@ -65,6 +65,7 @@ impl Log {
         for ordinal in 1..=count {
             log.apply(Command::Model(ModelCommand::RegisterVersion {
                 packages: None,
+                contract: None,
                 model: MODEL.parse().unwrap(),
                 label: None,
                 digest: ArtifactDigest::new([7; 32]),

@@ -197,6 +197,7 @@ impl Node {
         });
         let created = self.propose(Command::Model(ModelCommand::RegisterVersion {
             packages: None,
+            contract: None,
             model: model.parse().unwrap(),
             label: None,
             digest,

@@ -79,6 +79,7 @@ impl Command {
                 | MemberCommand::RemoveLost { .. }
                 | MemberCommand::NoteRestoredDisk { .. },
             ) => handover::HANDOVER_SINCE,
+            Self::Model(ModelCommand::RegisterVersion { contract: Some(_), .. }) => models::CONTRACTS_SINCE,
             Self::Model(ModelCommand::RegisterVersion { packages: Some(_), .. }) => models::PACKAGES_SINCE,
             Self::Model(ModelCommand::RegisterVersion { signature, .. }) if signature.matrix.is_some() => {
                 models::NAMED_COLUMNS_SINCE

@@ -430,6 +430,11 @@ impl ModelSession {
         if let Engine::Remote(session) = &self.engine { Some(session.link()) } else { None }
     }
 
+    /// The contract that the push of a remote version has recorded.
+    pub(crate) fn contract(&self) -> Option<&str> {
+        if let Engine::Remote(session) = &self.engine { session.contract() } else { None }
+    }
+
     /// Says what the next run of a remote version passes on to its service.
     pub fn set_terms(&mut self, terms: impl FnOnce() -> CallTerms) {
         if let Engine::Remote(session) = &mut self.engine {

@@ -39,6 +39,9 @@ pub struct Inspection {
     pub native_bytes: Option<u64>,
     /// The packages that were installed for the model, with one `name==version` on each line.
     pub packages: Option<String>,
+    pub is_remote: bool,
+    /// See [`crate::remote::contract`].
+    pub contract: Option<String>,
     /// Also has the width of each matrix that names no classes.
     pub classes: Vec<OutputClasses>,
 }
@@ -83,6 +86,8 @@ pub(crate) fn read(
                 process_bytes: None,
                 native_bytes: session.native_bytes(),
                 packages: None,
+                is_remote: session.remote().is_some(),
+                contract: session.contract().map(str::to_owned),
                 classes: classes_of(runtime, &session, path)?,
             },
             session,
@@ -160,6 +165,8 @@ pub(crate) fn read(
             process_bytes,
             native_bytes,
             packages,
+            is_remote: false,
+            contract: None,
             classes: classes_of(runtime, &session, path)?,
         },
         session,

@@ -87,6 +87,7 @@ mod tests {
             classes: None,
             standing: None,
             packages: None,
+            contract: None,
         };
         let mut models = Models::default();
         models.insert(Model {

@@ -170,6 +170,7 @@ mod tests {
         for ordinal in [1, 2].map(Ordinal::new) {
             commands.push(Command::Model(ModelCommand::RegisterVersion {
                 packages: None,
+                contract: None,
                 model: model(),
                 label: None,
                 digest: ArtifactDigest::new([1; 32]),

@@ -113,6 +113,7 @@ impl TestNode {
     pub async fn register_local_version(&self) -> Result<Accepted, ProposeError> {
         let command = Command::Model(ModelCommand::RegisterVersion {
             packages: None,
+            contract: None,
             model: "digits".parse().unwrap(),
             label: None,
             digest: ArtifactDigest::new([1; 32]),
@@ -131,6 +132,7 @@ impl TestNode {
         let (digest, size_bytes) = upload.keep(None).await.unwrap();
         let register = ModelCommand::RegisterVersion {
             packages: None,
+            contract: None,
             model: "digits".parse().unwrap(),
             label: None,
             digest,

@@ -218,7 +218,7 @@ impl ServiceClient {
             bytes: endpoint.without_secrets(response.body.clone()),
             underived: String::new(),
         };
-        Ok(json_replies::relayed(self.spec.format, self.envelope.as_ref(), reply, body.rows, call))
+        Ok(json_replies::relayed(self.spec.format, self.envelope.as_ref(), reply, body, call))
     }
 
     async fn rebuilt(&self, endpoint: &Endpoint, call: &RemoteCall<'_>) -> Result<RemoteAnswer, RunError> {
@@ -227,20 +227,38 @@ impl ServiceClient {
         let bodies = json_rows::bodies(format, call.inputs, &call.terms.parts).map_err(unfit)?;
         let envelope = self.envelope.clone().unwrap_or_default();
         let post = async |(body, rows): (String, usize)| {
-            let body = envelope.wrap_request(body);
-            let response = self.call(endpoint, Request::post(&endpoint.url, JSON, body), call).await?;
-            Ok::<_, RunError>((endpoint.without_secrets(response.body), rows))
+            let body = Bytes::from(envelope.wrap_request(body));
+            let response =
+                self.call(endpoint, Request::post(&endpoint.url, JSON, body.clone()), call).await?;
+            Ok::<_, RunError>((body, response, rows))
         };
         let mut answers = stream::iter(bodies).map(post).buffered(ROWS_AT_ONCE_MAX);
         let (mut values, mut total_bytes) = (Vec::new(), 0);
-        while let Some((answer, rows)) = answers.try_next().await? {
+        let mut first_call = None;
+        while let Some((body, response, rows)) = answers.try_next().await? {
+            let answer = endpoint.without_secrets(response.body.clone());
             total_bytes += answer.len();
             if total_bytes > self.answer_bytes_max {
                 return Err(wrong_answer(format!("it is larger than {} bytes", self.answer_bytes_max)));
             }
             values.extend(json_replies::values_of(format, &envelope, &answer, rows).map_err(wrong_answer)?);
+            if call.terms.parts.is_sample && first_call.is_none() {
+                first_call = Some((body, response, rows));
+            }
         }
-        Ok(json_replies::outputs_of(format, &values, call))
+        let mut answer = json_replies::outputs_of(format, &values, call);
+        if let Some((body, response, rows)) = first_call {
+            let rows = (format != Format::Row).then_some(rows);
+            answer.exchange = Some(json_replies::exchange(
+                format,
+                self.envelope.as_ref(),
+                &body,
+                rows,
+                &response.body,
+                values,
+            ));
+        }
+        Ok(answer)
     }
 
     async fn tensors(

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 use starling_domain::models::{DataType, TensorSpec};
 use starling_engine::local_model::OutputColumn;
+use starling_engine::remote::contract::Exchange;
 use starling_engine::remote::{
-    Envelope, ONLY_OUTPUT, RawReply, RemoteAnswer, RemoteCall, column_of_json, fields_of, is_record,
+    Envelope, ONLY_OUTPUT, RawBody, RawReply, RemoteAnswer, RemoteCall, column_of_json, fields_of, is_record,
     texts_of_json, value_at,
 };
 use starling_tensors::python_json;
@@ -29,34 +30,70 @@ pub(super) fn values_of(
     by_row(format, unwrapped(Some(envelope), answer)?, (format != Format::Row).then_some(rows))
 }
 
-/// Derives the outputs from the reply to a body that has these rows. That cannot fail the call.
+/// Derives the outputs from the reply to a body. That cannot fail the call.
 pub(super) fn relayed(
     format: Format,
     envelope: Option<&Envelope>,
     mut reply: RawReply,
-    rows: Option<u64>,
+    body: &RawBody,
     call: &RemoteCall<'_>,
 ) -> RemoteAnswer {
     let parsed = python_json::from_slice::<Value>(&reply.bytes).ok();
-    let is_rewritten = parsed.as_ref().filter(|_| envelope.is_none()).is_some_and(|answer| match format {
+    let is_rewritten = parsed.as_ref().is_some_and(|answer| is_rewritten(format, envelope, answer));
+    let as_text = || str::from_utf8(&reply.bytes).ok().filter(|_| format == Format::Json).map(Value::from);
+    let rows = match format {
+        Format::Json | Format::Row => body.rows,
+        _ => body.rows.or(Some(1)),
+    };
+    let rows = rows.map(|rows| rows as usize);
+    let derived = parsed.or_else(as_text).ok_or_else(|| "it is not JSON".to_owned());
+    let answer = match derived.and_then(|answer| by_row(format, unwrapped(envelope, answer)?, rows)) {
+        Ok(values) => {
+            let mut answer = outputs_of(format, &values, call);
+            if call.terms.parts.is_sample {
+                answer.exchange = Some(exchange(format, envelope, &body.bytes, rows, &reply.bytes, values));
+            }
+            answer
+        }
+        Err(problem) => {
+            reply.underived = problem;
+            RemoteAnswer::default()
+        }
+    };
+    RemoteAnswer { reply: Some(Box::new(reply)), is_rewritten, ..answer }
+}
+
+/// See [`RemoteAnswer::is_rewritten`].
+fn is_rewritten(format: Format, envelope: Option<&Envelope>, answer: &Value) -> bool {
+    match format {
+        _ if envelope.is_some() => false,
         Format::Row => !is_record(answer),
         Format::Rows => !answer.as_array().is_some_and(|rows| rows.iter().all(is_record)),
         Format::Mlflow => answer.get(PREDICTIONS).is_none(),
         _ => false,
-    });
-    let as_text = || str::from_utf8(&reply.bytes).ok().filter(|_| format == Format::Json).map(Value::from);
-    let rows = match format {
-        Format::Json | Format::Row => rows,
-        _ => rows.or(Some(1)),
-    };
-    let derived = parsed.or_else(as_text).ok_or_else(|| "it is not JSON".to_owned());
-    let derived = derived
-        .and_then(|answer| by_row(format, unwrapped(envelope, answer)?, rows.map(|rows| rows as usize)));
-    let answer = derived.map(|values| outputs_of(format, &values, call)).unwrap_or_else(|problem| {
-        reply.underived = problem;
-        RemoteAnswer::default()
-    });
-    RemoteAnswer { reply: Some(Box::new(reply)), is_rewritten, ..answer }
+    }
+}
+
+pub(super) fn exchange(
+    format: Format,
+    envelope: Option<&Envelope>,
+    request: &[u8],
+    row_count: Option<usize>,
+    response: &[u8],
+    rows: Vec<Value>,
+) -> Box<Exchange> {
+    let parsed = python_json::from_slice::<Value>(response);
+    let is_text = parsed.is_err();
+    let response = parsed.unwrap_or_else(|_| String::from_utf8_lossy(response).into());
+    Box::new(Exchange {
+        request: python_json::from_slice(request).unwrap_or_default(),
+        row_count,
+        response: Some(response).filter(|response| !is_rewritten(format, envelope, response)),
+        is_text,
+        rows,
+        has_own_layout: format == Format::Json,
+        envelope: envelope.cloned().unwrap_or_default(),
+    })
 }
 
 fn unwrapped(envelope: Option<&Envelope>, answer: Value) -> Result<Value, &'static str> {

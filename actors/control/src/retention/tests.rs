@@ -149,6 +149,7 @@ fn one_version_stays_for_a_field_that_newer_ones_have_dropped() {
     for ordinal in [9, 10].map(Ordinal::new) {
         cluster.apply(Command::Model(ModelCommand::RegisterVersion {
             packages: None,
+            contract: None,
             model: "m".parse().unwrap(),
             label: None,
             digest: ArtifactDigest::new([8; 32]),

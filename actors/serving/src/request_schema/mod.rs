@@ -2,6 +2,7 @@
 //! and the keys of its lookups. A schema is a function of the replicated state.
 
 pub mod bindings;
+mod contracts;
 pub mod declared;
 mod fitting;
 pub mod key_template;
@@ -13,16 +14,18 @@ mod spellings;
 mod tests;
 mod wire;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use starling_domain::models::{DataType, NamedMatrix, TensorSpec};
 use starling_domain::{Model, Ordinal, Phase, Signature, State, Version};
 use starling_engine::remote::Envelope;
+use starling_engine::remote::contract::Contract;
 use starling_tensors::names::NameIndex;
 
 use self::bindings::BoundLookup;
 use self::ranking::RankRules;
+pub use contracts::inherited_contract;
 pub use declared::{DeclaredFields, LookedUp};
 pub use main_inputs::MainInputs;
 
@@ -103,6 +106,8 @@ pub struct RequestSchema {
     pub has_service: bool,
     /// Only a node's own schema has it.
     pub envelope: Option<Arc<Envelope>>,
+    /// Only a node's own schema has them.
+    contracts: BTreeMap<Ordinal, Arc<Contract>>,
     by_name: HashMap<String, usize>,
     /// Has an empty name for each field that only idle versions take, so that a push does not change what a name means.
     similar: NameIndex,
@@ -174,8 +179,10 @@ impl RequestSchema {
     /// `versions` are sorted by role, the main one first.
     fn new(versions: &[(Role, &Version)], declared: DeclaredFields) -> Self {
         let Some((_, main)) = versions.first() else { return Self::default() };
+        let contracts = contracts::parse(versions);
         let mut schema = Self {
             ordinal: main.ordinal,
+            contracts,
             outputs: main.signature.outputs.clone(),
             batchable: main.signature.batchable,
             versions_differ: versions.iter().any(|(_, other)| !takes_the_same(main, other)),

@@ -32,6 +32,7 @@ fn version(inputs: &[&str]) -> Version {
         classes: None,
         standing: None,
         packages: None,
+        contract: None,
     }
 }
 

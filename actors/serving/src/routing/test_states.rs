@@ -86,6 +86,7 @@ impl TestState {
     ) -> Ordinal {
         let created = self.apply(Command::Model(ModelCommand::RegisterVersion {
             packages: None,
+            contract: None,
             model: model.parse().unwrap(),
             label: None,
             digest: ArtifactDigest::new([digest; 32]),

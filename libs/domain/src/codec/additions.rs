@@ -255,6 +255,7 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
         .iter()
         .filter_map(|rollout| Some((&rollout.name, missing_of_guardrails(&rollout.spec)?)))
         .collect();
+    let contracts: Vec<_> = state.models.iter().flat_map(|model| contracts(model)).collect();
     let handovers = &state.members.handovers;
     let (stamps, losses) = (Vec::from_iter(handovers.stamps()), Vec::from_iter(handovers.losses()));
     let logging = Vec::from_iter(handovers.logging_since());
@@ -289,7 +290,7 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
             freeze(&((&stamps, &losses, &logging), handovers.last_inherited)),
         ),
         (23, !classes.is_empty(), freeze(&classes)),
-        (24, !guardrails.is_empty(), freeze(&guardrails)),
+        (24, !guardrails.is_empty() || !contracts.is_empty(), freeze(&(&guardrails, &contracts))),
     ]
 }
 
@@ -431,6 +432,9 @@ pub(super) fn add_parts(state: &mut State, found: &mut PartReader<'_>) -> Result
         for (name, missing) in found.next_of_state::<Vec<_>>()? {
             change_rollout(state, &name, |rollout| set_missing_of_guardrails(&mut rollout.spec, missing))?;
         }
+        for (model, ordinal, contract) in found.next_of_state::<Vec<(ModelName, Ordinal, String)>>()? {
+            state.models.set_contract(&model, ordinal, &contract);
+        }
     }
     Ok(())
 }
@@ -447,6 +451,13 @@ fn packages(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, &str)> 
         .versions
         .values()
         .filter_map(|version| Some((&model.name, version.ordinal, version.packages.as_deref()?)))
+}
+
+fn contracts(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, &str)> {
+    model
+        .versions
+        .values()
+        .filter_map(|version| Some((&model.name, version.ordinal, version.contract.as_deref()?)))
 }
 
 fn standings(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, Standing)> {

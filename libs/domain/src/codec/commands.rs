@@ -57,13 +57,17 @@ numbered! {
         0x030a SetMemory { model, ordinal, process_bytes, shared_bytes },
         0x030b SetClasses { model, ordinal, classes },
     }
-    others [(0x0301, 1), (0x0301, 2), (0x0301, 3), (0x0301, 4), (0x0301, 5), (0x0306, 1), (0x0306, 2)]
+    others [(0x0301, 1), (0x0301, 2), (0x0301, 3), (0x0301, 4), (0x0301, 5), (0x0301, 6), (0x0306, 1), (0x0306, 2)]
     store {
-        Self::RegisterVersion { model, label, digest, size_bytes, signature, settings, packages } => {
+        Self::RegisterVersion { model, label, digest, size_bytes, signature, settings, packages, contract } => {
             let before = (model, label, digest, size_bytes);
-            match packages {
-                None => store_version(0x0301, before, signature, settings),
-                Some(packages) => {
+            match (packages, contract) {
+                (_, Some(contract)) => {
+                    let added = (settings.max_memory_bytes, &signature.matrix, packages, contract);
+                    stored(0x0301, 6, &(before, signature, settings, added))
+                }
+                (None, None) => store_version(0x0301, before, signature, settings),
+                (Some(packages), None) => {
                     let added = (settings.max_memory_bytes, &signature.matrix, packages);
                     stored(0x0301, 5, &(before, signature, settings, added))
                 }
@@ -75,11 +79,12 @@ numbered! {
         },
     }
     restore(found) {
-        (0x0301, 1..=5) => {
+        (0x0301, 1..=6) => {
             let (model, label, digest, size_bytes) = found.next()?;
             let (signature, settings) = restore_version(found)?;
-            let packages = found.part_since(5)?;
-            Some(Self::RegisterVersion { model, label, digest, size_bytes, signature, settings, packages })
+            let packages = if found.version >= 6 { found.next()? } else { found.part_since(5)? };
+            let contract = found.part_since(6)?;
+            Some(Self::RegisterVersion { model, label, digest, size_bytes, signature, settings, packages, contract })
         }
         (0x0306, 1..=2) => {
             let (model, replicas) = found.next()?;

@@ -60,6 +60,7 @@ numbered! {
         0x830c MemorySet { model, ordinal, shared_bytes },
         0x830d PackagesSet { model, ordinal, packages },
         0x830e ClassesSet { model, ordinal, classes },
+        0x830f ContractSet { model, ordinal, contract },
     }
     others [(0x8301, 1), (0x8301, 2), (0x8301, 3), (0x8301, 4)]
     store {

@@ -117,5 +117,6 @@ fn from_version_v1(frozen: VersionV1) -> Version {
         classes: None,
         standing: None,
         packages: None,
+        contract: None,
     }
 }

@@ -24,6 +24,8 @@ pub enum ModelCommand {
         settings: VersionSettings,
         /// See [`super::Version::packages`]. Peers begin to load at once, so a later command would come too late.
         packages: Option<String>,
+        /// See [`super::Version::contract`].
+        contract: Option<String>,
     },
     /// Proposed by the leader once the live nodes that should hold the version have loaded it.
     MarkReady {
@@ -155,6 +157,11 @@ pub enum ModelEvent {
         ordinal: Ordinal,
         packages: String,
     },
+    ContractSet {
+        model: ModelName,
+        ordinal: Ordinal,
+        contract: String,
+    },
     MemorySet {
         model: ModelName,
         ordinal: Ordinal,
@@ -183,6 +190,7 @@ impl ModelEvent {
             Self::OriginSet { .. } => "OriginSet",
             Self::SizeSet { .. } => "SizeSet",
             Self::PackagesSet { .. } => "PackagesSet",
+            Self::ContractSet { .. } => "ContractSet",
             Self::MemorySet { .. } => "MemorySet",
             Self::ClassesSet { .. } => "ClassesSet",
         }

@@ -11,14 +11,23 @@ use super::commands::{ModelCommand, ModelEvent};
 use super::origin::require_small_origin;
 use super::settings::{VersionSettings, require_sound_settings};
 use super::signature::{Signature, require_small_signature};
-use super::{MODELS_MAX, PACKAGES_BYTES_MAX, Phase, VERSIONS_PER_MODEL_MAX, Version};
+use super::{CONTRACT_BYTES_MAX, MODELS_MAX, PACKAGES_BYTES_MAX, Phase, VERSIONS_PER_MODEL_MAX, Version};
 
 pub(in super::super) fn decide(state: &State, command: &ModelCommand) -> Result<Vec<Event>, Rejection> {
     match command {
-        ModelCommand::RegisterVersion { model, label, digest, size_bytes, signature, settings, packages } => {
+        ModelCommand::RegisterVersion {
+            model,
+            label,
+            digest,
+            size_bytes,
+            signature,
+            settings,
+            packages,
+            contract,
+        } => {
             let events =
                 decide_register(state, model, label.as_ref(), *digest, *size_bytes, signature, settings)?;
-            with_packages(events, packages.as_deref())
+            with_contract(with_packages(events, packages.as_deref())?, contract.as_deref())
         }
         ModelCommand::MarkReady { model, ordinal } => decide_ready(state, model, *ordinal),
         ModelCommand::MarkFailed { model, ordinal, reason } => {
@@ -201,6 +210,25 @@ fn with_packages(mut events: Vec<Event>, packages: Option<&str>) -> Result<Vec<E
         }
         let (model, ordinal, packages) = (model.clone(), *ordinal, packages.to_owned());
         events.push(Event::Model(ModelEvent::PackagesSet { model, ordinal, packages }));
+    }
+    Ok(events)
+}
+
+/// Only a new version gets the contract, so that a repeated push changes no response.
+fn with_contract(mut events: Vec<Event>, contract: Option<&str>) -> Result<Vec<Event>, Rejection> {
+    if let Some(contract) = contract
+        && let Some(Event::Model(ModelEvent::VersionRegistered { model, ordinal, .. })) = events.first()
+    {
+        if contract.len() > CONTRACT_BYTES_MAX {
+            let what = "the size of a service's contract in bytes".into();
+            return Err(Rejection::LimitReached { what, limit: CONTRACT_BYTES_MAX as u64 });
+        }
+        let event = ModelEvent::ContractSet {
+            model: model.clone(),
+            ordinal: *ordinal,
+            contract: contract.to_owned(),
+        };
+        events.push(Event::Model(event));
     }
     Ok(events)
 }

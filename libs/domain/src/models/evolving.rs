@@ -35,6 +35,7 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
                 classes: None,
                 standing: None,
                 packages: None,
+                contract: None,
             };
             state.models.deleted_names.remove(model);
             state.models.update(model, |model| {
@@ -78,6 +79,9 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
         }
         ModelEvent::SizeSet { model, ordinal, process_bytes } => {
             state.models.set_size(model, *ordinal, *process_bytes)
+        }
+        ModelEvent::ContractSet { model, ordinal, contract } => {
+            state.models.set_contract(model, *ordinal, contract)
         }
         ModelEvent::PackagesSet { model, ordinal, packages } => {
             state.models.set_packages(model, *ordinal, packages)

@@ -79,6 +79,8 @@ pub struct Version {
     /// The packages that its push has installed, with one `name==version` on each line. `None` if the push installed
     /// nothing, or came below [`PACKAGES_SINCE`].
     pub packages: Option<Arc<str>>,
+    /// A JSON text with the shape of the requests and responses of its service, or of the service that it replaces.
+    pub contract: Option<Arc<str>>,
     /// `None` if it has none, or no node has reported them since [`CLASSES_SINCE`].
     pub classes: Option<Arc<[OutputClasses]>>,
 }
@@ -86,6 +88,9 @@ pub struct Version {
 /// Feature level from which a version stores its packages.
 pub const PACKAGES_SINCE: super::FeatureLevel = super::FeatureLevel::new(17);
 pub const PACKAGES_BYTES_MAX: usize = 64 << 10;
+/// Feature level from which a version stores the contract of a service.
+pub const CONTRACTS_SINCE: super::FeatureLevel = super::FeatureLevel::new(19);
+pub const CONTRACT_BYTES_MAX: usize = 64 << 10;
 
 impl Version {
     /// The memory of all its instances, as measured at its push; `None` if only the size of its files is known.
@@ -208,6 +213,10 @@ impl Models {
 
     pub(crate) fn set_packages(&mut self, name: &ModelName, ordinal: Ordinal, packages: &str) {
         self.update_version(name, ordinal, |version| version.packages = Some(packages.into()));
+    }
+
+    pub(crate) fn set_contract(&mut self, name: &ModelName, ordinal: Ordinal, contract: &str) {
+        self.update_version(name, ordinal, |version| version.contract = Some(contract.into()));
     }
 
     pub(crate) fn set_classes(&mut self, name: &ModelName, ordinal: Ordinal, classes: &[OutputClasses]) {

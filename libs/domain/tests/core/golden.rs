@@ -148,6 +148,7 @@ fn commands() -> Vec<(&'static str, Command)> {
             "command-0301-v1",
             Command::Model(ModelCommand::RegisterVersion {
                 packages: None,
+                contract: None,
                 model: digits(),
                 label: Some(label("v2")),
                 digest: digest(),
@@ -160,6 +161,7 @@ fn commands() -> Vec<(&'static str, Command)> {
             "command-0301-v1-unnamed",
             Command::Model(ModelCommand::RegisterVersion {
                 packages: None,
+                contract: None,
                 model: digits(),
                 label: None,
                 digest: digest(),
@@ -172,6 +174,7 @@ fn commands() -> Vec<(&'static str, Command)> {
             "command-0301-v2",
             Command::Model(ModelCommand::RegisterVersion {
                 packages: None,
+                contract: None,
                 model: digits(),
                 label: Some(label("v2")),
                 digest: digest(),
@@ -184,6 +187,7 @@ fn commands() -> Vec<(&'static str, Command)> {
             "command-0301-v2-local",
             Command::Model(ModelCommand::RegisterVersion {
                 packages: None,
+                contract: None,
                 model: digits(),
                 label: None,
                 digest: digest(),
@@ -528,6 +532,7 @@ fn all_commands() -> impl Iterator<Item = (String, Command)> {
         .chain(new_inputs::commands())
         .chain(sizes::commands())
         .chain(packages::commands())
+        .chain(crate::contracts::commands())
         .chain(crate::classes::commands())
         .chain(handovers::commands())
         .chain(standings::commands())
@@ -548,6 +553,7 @@ fn all_events() -> impl Iterator<Item = (String, Event)> {
         .chain(new_inputs::events())
         .chain(sizes::events())
         .chain(packages::events())
+        .chain(crate::contracts::events())
         .chain(crate::classes::events())
         .chain(handovers::events())
         .chain(standings::events())
@@ -586,6 +592,7 @@ fn states() -> Vec<(&'static str, State)> {
         ("state-0601-v22", handovers::full_state()),
         ("state-0601-v23", crate::classes::full_state()),
         ("state-0601-v24", crate::rollouts::rare_events::full_state()),
+        ("state-0601-v24-contract", crate::contracts::full_state()),
     ]
 }
 

@@ -208,6 +208,7 @@ pub fn register_with(
 ) -> Command {
     Command::Model(ModelCommand::RegisterVersion {
         packages: None,
+        contract: None,
         model: model(name),
         label: version.map(label),
         digest: ArtifactDigest::new([digest; 32]),

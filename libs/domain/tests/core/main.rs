@@ -4,6 +4,7 @@
 mod buckets;
 mod classes;
 mod cluster;
+mod contracts;
 mod decisions;
 mod envelopes;
 mod fences;

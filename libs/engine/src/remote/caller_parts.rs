@@ -25,6 +25,8 @@ pub struct CallerParts {
     pub is_whole: bool,
     /// The rows of a JSON sample, as they are written.
     pub written_rows: Vec<String>,
+    /// Whether a push makes the call, and records the contract of the service.
+    pub is_sample: bool,
 }
 
 impl CallerParts {

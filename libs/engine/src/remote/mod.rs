@@ -2,6 +2,7 @@
 //! node supplies the clients, so this crate makes no call itself.
 
 mod caller_parts;
+pub mod contract;
 mod declared_inputs;
 mod envelope;
 mod json_values;
@@ -119,6 +120,8 @@ pub struct RemoteAnswer {
     pub is_rewritten: bool,
     /// Warnings for the one who pushes.
     pub notices: Vec<String>,
+    /// Set if the call had [`CallerParts::is_sample`], and a format with plain JSON.
+    pub exchange: Option<Box<contract::Exchange>>,
 }
 
 impl From<Vec<(String, OutputColumn)>> for RemoteAnswer {

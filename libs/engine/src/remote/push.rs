@@ -5,8 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use starling_domain::FeatureLevel;
-use starling_domain::models::{DataType, TensorSpec};
+use starling_domain::models::{CONTRACTS_SINCE, DataType, TensorSpec};
 
+use super::contract::Exchange;
 use super::declared_inputs::DeclaredInputs;
 use super::sample::{Sample, SampleBody};
 use super::session::inputs_of;
@@ -25,6 +26,7 @@ pub(super) struct Described {
     pub own: RemoteMetadata,
     pub sample: Option<Sample>,
     pub warnings: Vec<String>,
+    pub exchange: Option<Box<Exchange>>,
 }
 
 /// `level` is the lowest feature level of all nodes. Blocking.
@@ -79,12 +81,13 @@ pub(super) fn described(
         let advice = "the service does not declare its inputs and outputs; give example rows that it accepts, by `sample` or --sample";
         return Err(advice.to_owned().into());
     } else {
-        return Ok(Described { own, sample: None, warnings });
+        return Ok(Described { own, sample: None, warnings, exchange: None });
     };
     let is_declared = |name: &str| own.outputs.iter().any(|spec| spec.name == name);
     let sources = map.iter().flat_map(|map| &map.0).map(|it| OutputRef::parse(&it.from, is_declared).output);
     let sources = distinct(sources);
     let stop = RunStop::new().map_err(|error| error.to_string())?;
+    let parts = CallerParts { is_sample: level >= CONTRACTS_SINCE, ..parts };
     let terms = CallTerms { parts: Arc::new(parts), ..CallTerms::default() };
     let call = |inputs: Vec<RemoteInput>| {
         let (expected, outputs) = (&own.outputs, &sources);
@@ -105,7 +108,7 @@ pub(super) fn described(
         return Err(format!("the service's answer to the sample has no fields{why}").into());
     }
     warnings.extend(answer.notices.into_iter().take(NAMED_MAX));
-    Ok(Described { own, sample, warnings })
+    Ok(Described { own, sample, warnings, exchange: answer.exchange })
 }
 
 /// Keeps the order of the names.

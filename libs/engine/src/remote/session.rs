@@ -7,9 +7,10 @@ use std::time::Instant;
 use bytes::Bytes;
 use starling_domain::Signature;
 use starling_domain::models::OutputClasses;
-use starling_domain::models::{DataType, TensorSpec};
+use starling_domain::models::{CONTRACT_BYTES_MAX, DataType, TensorSpec};
 use starling_reason::Reason;
 
+use super::contract::Contract;
 use super::push::{Described, described, distinct};
 use super::sample::Sample;
 use super::{CallTerms, REMOTES_SINCE, RemoteAnswer, RemoteCall, RemoteInput, RemoteLink, RemoteMetadata};
@@ -50,6 +51,8 @@ struct RemoteVersion {
     /// It is only an example once the version is registered.
     sample: Option<Sample>,
     warnings: Vec<String>,
+    /// Only at the push.
+    contract: Option<String>,
 }
 
 impl RemoteSession {
@@ -65,6 +68,7 @@ impl RemoteSession {
                 .to_owned()
                 .into());
         }
+        let mut contract = None;
         let (declared, sample, warnings, map, own) = match runtime.registered() {
             Some(registered) => {
                 let sample =
@@ -83,7 +87,7 @@ impl RemoteSession {
                 (registered.clone(), sample, Vec::new(), map, own)
             }
             None => {
-                let Described { own, sample, warnings } =
+                let Described { own, sample, mut warnings, exchange } =
                     described(&link, path, map.as_ref(), runtime.lowest_level)?;
                 let RemoteMetadata { inputs, mut outputs, lacks_batches, .. } = own;
                 let (map, own) = resolved(map, &outputs, path)?;
@@ -92,7 +96,15 @@ impl RemoteSession {
                 }
                 let batchable = !lacks_batches
                     && inputs.iter().chain(&outputs).all(|spec| spec.shape.first() == Some(&-1));
-                (Signature { inputs, outputs, batchable, matrix: None }, sample, warnings, map, own)
+                let signature = Signature { inputs, outputs, batchable, matrix: None };
+                if let Some(mut exchange) = exchange {
+                    exchange.response.take_if(|_| map.is_some());
+                    contract = Contract::new(&link.name, &signature, &exchange).to_text();
+                }
+                if contract.take_if(|text| text.len() > CONTRACT_BYTES_MAX).is_some() {
+                    warnings.push(format!("the shape of the sample and its response takes more than {CONTRACT_BYTES_MAX} bytes, so local versions will not answer in it; use a sample with fewer rows"));
+                }
+                (signature, sample, warnings, map, own)
             }
         };
         let has_map = map.is_some();
@@ -120,6 +132,7 @@ impl RemoteSession {
             classes,
             sample,
             warnings,
+            contract,
         });
         Ok(Self { version, requests: Vec::new(), terms: CallTerms::default() })
     }
@@ -130,6 +143,10 @@ impl RemoteSession {
 
     pub(crate) fn warnings(&self) -> &[String] {
         &self.version.warnings
+    }
+
+    pub(crate) fn contract(&self) -> Option<&str> {
+        self.version.contract.as_deref()
     }
 
     pub(crate) fn link(&self) -> &RemoteLink {

@@ -52,8 +52,9 @@ pub(super) fn about(event: &Event, state: &State) -> Vec<String> {
 /// The model whose versions the event names.
 pub(super) fn model_of<'a>(event: &'a Event, state: &'a State) -> Option<&'a str> {
     use ModelEvent::{
-        ClassesSet, IdleTimeSet, MemorySet, ModelDeleted, OriginSet, PackagesSet, PlacementSet, SizeSet,
-        VersionDeleted, VersionFailed, VersionReady, VersionRegistered, VersionRetired, VersionRetried,
+        ClassesSet, ContractSet, IdleTimeSet, MemorySet, ModelDeleted, OriginSet, PackagesSet, PlacementSet,
+        SizeSet, VersionDeleted, VersionFailed, VersionReady, VersionRegistered, VersionRetired,
+        VersionRetried,
     };
     let model = match event {
         Event::Model(
@@ -70,6 +71,7 @@ pub(super) fn model_of<'a>(event: &'a Event, state: &'a State) -> Option<&'a str
             | ClassesSet { model, .. }
             | MemorySet { model, .. }
             | PackagesSet { model, .. }
+            | ContractSet { model, .. }
             | SizeSet { model, .. },
         )
         | Event::Route(
@@ -184,6 +186,9 @@ fn of_model(event: &ModelEvent, label: &dyn Fn(Ordinal) -> String) -> String {
         }
         ModelEvent::ClassesSet { model, ordinal, .. } => {
             format!("{model}: the classes of {} are stored", label(*ordinal))
+        }
+        ModelEvent::ContractSet { model, ordinal, .. } => {
+            format!("{model}: {} has the request and response shape of a service", label(*ordinal))
         }
         ModelEvent::PackagesSet { model, ordinal, packages } => {
             format!("{model}: {} has a list of its packages ({})", label(*ordinal), packages.lines().count())

@@ -30,6 +30,7 @@ use starling_raft::artifacts::{ArtifactError, ArtifactStore, Upload};
 use starling_raft::consensus::ProposeError;
 use starling_serving::placement::assignment::Assignments;
 use starling_serving::placement::nodes::candidates;
+use starling_serving::request_schema::inherited_contract;
 use tonic::Status;
 use uuid::Uuid;
 
@@ -81,7 +82,7 @@ pub(super) async fn push(
     let (announced, mut upload) = take_in(&node, &caller, parts).await?;
     let file = upload.flushed_path().await.map_err(|error| artifact_status(&error))?;
     let settings = announced.settings;
-    let Inspection { signature, notice, process_bytes, native_bytes, packages, classes } =
+    let Inspection { signature, notice, process_bytes, native_bytes, packages, is_remote, contract, classes } =
         inspect(&node, &caller, Some(announced.model.as_str()), file, settings, |_| Ok(())).await?;
     let state = running.consensus.applied().state;
     // Below that level, the nodes rank without knowing the classes.
@@ -111,7 +112,10 @@ pub(super) async fn push(
         .map_err(|error| artifact_status(&error))?;
     let replaced = replace_failed(running, &caller, &announced, digest).await?;
     let origin = announced.origin.clone();
-    let pushed = register(running, &caller, announced, digest, size_bytes, signature, packages).await?;
+    let contract =
+        if is_remote { contract } else { inherited_contract(&state, announced.model.as_str(), &signature) };
+    let contents = Contents { digest, size_bytes, signature, packages, contract };
+    let pushed = register(running, &caller, announced, contents).await?;
     let forgotten = match origin {
         Some(origin) => keep_origin(running, &caller, &pushed, origin).await,
         None => None,
@@ -367,14 +371,20 @@ fn inspect_unpacked(
     read(scratch.path())
 }
 
-async fn register(
-    running: &RunningNode,
-    caller: &Caller,
-    announced: Announcement,
+/// The facts about a version that the node has determined from its files.
+struct Contents {
     digest: ArtifactDigest,
     size_bytes: u64,
     signature: Signature,
     packages: Option<String>,
+    contract: Option<String>,
+}
+
+async fn register(
+    running: &RunningNode,
+    caller: &Caller,
+    announced: Announcement,
+    Contents { digest, size_bytes, signature, packages, contract }: Contents,
 ) -> Result<PushVersionResponse, Status> {
     let Announcement { model, label, settings, request_id, .. } = announced;
     let register = ModelCommand::RegisterVersion {
@@ -385,6 +395,7 @@ async fn register(
         signature,
         settings,
         packages,
+        contract,
     };
     let consensus = &running.consensus;
     let accepted = consensus

@@ -335,6 +335,7 @@ mod tests {
             classes: None,
             standing: None,
             packages: None,
+            contract: None,
         }
     }
 

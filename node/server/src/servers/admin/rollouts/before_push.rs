@@ -9,7 +9,7 @@ use starling_domain::{
 };
 use starling_engine::output_classes;
 use starling_proto::admin::DryRunRolloutRequest;
-use starling_serving::request_schema::RequestSchema;
+use starling_serving::request_schema::{RequestSchema, inherited_contract};
 use tonic::Status;
 
 use super::super::new_inputs::{self, CallerChanges};
@@ -81,6 +81,7 @@ fn make_ready(
     }
     if find(state).is_none_or(|known| known.signature != signature) {
         let (model, label, settings) = (model.clone(), Some(label.clone()), VersionSettings::default());
+        let contract = inherited_contract(state, model.as_str(), &signature);
         let digest = "0".repeat(64).parse().map_err(invalid)?;
         apply(
             state,
@@ -92,6 +93,7 @@ fn make_ready(
                 signature,
                 settings,
                 packages: None,
+                contract,
             },
         )?;
     }

@@ -1,0 +1,268 @@
+//! The shape of a service's requests and responses, which outlives it in the versions that replace it. A contract
+//! enters the Raft log, so it has no value of the sample, and no key beyond those of the signature, the `envelope` and
+//! the format.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use starling_domain::models::{DataType, TensorSpec};
+use starling_domain::{Signature, Version};
+
+use super::{Envelope, ROW_KEYS, is_record, value_at};
+
+/// Replaces all keys of an object that are not recorded.
+pub const OTHER_KEYS: &str = "*";
+/// The keys that a request may have next to one of [`ROW_KEYS`].
+const OPTION_KEYS: [&str; 5] = ["params", "parameters", "id", "client_request_id", "signature_name"];
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Contract {
+    /// The name of the service's document; `None` for a local version, which has inherited the contract.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub remote: Option<String>,
+    /// That of the service's version.
+    pub signature: Signature,
+    pub form: RequestForm,
+    /// With blank values.
+    pub request: Value,
+    /// `None` if callers get a rewritten response.
+    pub response: Option<ResponseShape>,
+}
+
+/// Where a request has its rows, inside the model's `envelope`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RequestForm {
+    /// An object or a single value is the only row.
+    Row,
+    /// A list of single values is the only row.
+    Vector,
+    List,
+    /// In a list under one of [`ROW_KEYS`].
+    Keyed,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResponseShape {
+    /// The response with blank values.
+    pub blank: Value,
+    /// The outputs whose strings represent lists or objects.
+    pub json_outputs: BTreeSet<String>,
+    /// Only for `format: json`. The other formats prescribe one.
+    pub layout: Option<ResponseLayout>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResponseLayout {
+    pub rows: RowsLayout,
+    /// Whether a row is its only output, and not an object.
+    pub is_bare: bool,
+    /// The paths of the nested objects in a row.
+    pub objects: BTreeSet<String>,
+    /// The outputs that are null in some row.
+    pub nullable: BTreeSet<String>,
+    /// The outputs that some row leaves out.
+    pub optional: BTreeSet<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RowsLayout {
+    /// The response is its only row.
+    Single,
+    /// The same, as plain text instead of JSON.
+    Text,
+    List,
+    /// One object with a list under each key, except that the `shared` keys have one value for all rows.
+    Columns {
+        shared: BTreeSet<String>,
+    },
+}
+
+/// The first call of a push, with its values.
+#[derive(Debug, Default)]
+pub struct Exchange {
+    pub request: Value,
+    /// The number of its rows; `None` if the body itself is one.
+    pub row_count: Option<usize>,
+    /// `None` if callers get a rewritten one.
+    pub response: Option<Value>,
+    /// Whether the response was plain text.
+    pub is_text: bool,
+    /// The value for each row, from all calls of the push.
+    pub rows: Vec<Value>,
+    /// Whether the format is `json`.
+    pub has_own_layout: bool,
+    pub envelope: Envelope,
+}
+
+impl Contract {
+    pub(super) fn new(remote: &str, signature: &Signature, exchange: &Exchange) -> Self {
+        let wrapper = exchange.envelope.request.as_deref();
+        let form = match (exchange.row_count, inside(&exchange.request, wrapper)) {
+            (None, Value::Array(_)) => RequestForm::Vector,
+            (None, _) => RequestForm::Row,
+            (Some(_), Value::Array(_)) => RequestForm::List,
+            (Some(_), _) => RequestForm::Keyed,
+        };
+        let mut paths = KnownPaths::new(wrapper, &ROW_KEYS, &signature.inputs);
+        if form == RequestForm::Keyed {
+            paths.0.extend(KnownPaths::new(wrapper, &OPTION_KEYS, &[]).0);
+        }
+        Self {
+            remote: Some(remote.to_owned()),
+            signature: signature.clone(),
+            form,
+            request: paths.blank(&exchange.request, ""),
+            response: ResponseShape::new(exchange, &signature.outputs),
+        }
+    }
+
+    pub fn from_version(version: &Version) -> Option<Self> {
+        serde_json::from_str(version.contract.as_ref()?).ok()
+    }
+
+    /// The stored form.
+    pub fn to_text(&self) -> Option<String> {
+        serde_json::to_string(self).ok()
+    }
+
+    pub fn is_inherited(&self) -> bool {
+        self.remote.is_none()
+    }
+
+    /// The outputs of the service that a version with this signature does not have.
+    pub fn missing_outputs(&self, signature: &Signature) -> Vec<&str> {
+        let own = BTreeSet::from_iter(signature.outputs.iter().map(|output| output.name.as_str()));
+        self.signature
+            .outputs
+            .iter()
+            .map(|output| output.name.as_str())
+            .filter(|name| !own.contains(name))
+            .collect()
+    }
+}
+
+impl ResponseShape {
+    fn new(exchange: &Exchange, outputs: &[TensorSpec]) -> Option<Self> {
+        let response = exchange.response.as_ref()?;
+        let wrapper = exchange.envelope.response.as_deref();
+        let is_bare = !exchange.rows.iter().all(is_record);
+        let outputs_where = |test: fn(&TensorSpec, Option<&Value>) -> bool| -> BTreeSet<String> {
+            let applies = |output: &&TensorSpec| {
+                exchange
+                    .rows
+                    .iter()
+                    .any(|row| test(output, if is_bare { Some(row) } else { value_at(row, &output.name) }))
+            };
+            outputs.iter().filter(applies).map(|output| output.name.clone()).collect()
+        };
+        let json_outputs = outputs_where(|output, value| {
+            output.data_type == DataType::Bytes
+                && output.shape.len() == 1
+                && value.is_some_and(|value| value.is_array() || is_record(value))
+        });
+        let blank = KnownPaths::new(wrapper, &["predictions"], outputs).blank(response, "");
+        let is_object =
+            |path: &&str| exchange.rows.iter().any(|row| value_at(row, path).is_some_and(is_record));
+        let objects = outputs.iter().flat_map(|output| parents(&output.name)).filter(is_object);
+        let layout = exchange.has_own_layout.then(|| ResponseLayout {
+            rows: RowsLayout::new(inside(&blank, wrapper), exchange),
+            is_bare,
+            objects: objects.map(str::to_owned).collect(),
+            nullable: outputs_where(|_, value| value.is_some_and(Value::is_null)),
+            optional: outputs_where(|_, value| value.is_none()),
+        });
+        Some(Self { blank, json_outputs, layout })
+    }
+}
+
+impl RowsLayout {
+    fn new(blank: &Value, exchange: &Exchange) -> Self {
+        let is_column = |value: &Value| value.as_array().map(Vec::len) == exchange.row_count;
+        match (blank, exchange.row_count) {
+            _ if exchange.is_text => Self::Text,
+            (Value::Array(_), Some(_)) => Self::List,
+            // One row without lists does not show that several rows would share the values.
+            (Value::Object(fields), Some(rows)) if rows > 1 || fields.values().any(is_column) => {
+                let shared = fields.iter().filter(|(_, value)| !is_column(value));
+                Self::Columns { shared: shared.map(|(key, _)| key.clone()).collect() }
+            }
+            _ => Self::Single,
+        }
+    }
+}
+
+fn inside<'a>(body: &'a Value, wrapper: Option<&str>) -> &'a Value {
+    wrapper.and_then(|path| value_at(body, path)).unwrap_or(body)
+}
+
+fn parents(path: &str) -> impl Iterator<Item = &str> {
+    path.match_indices('.').map(|(end, _)| &path[..end])
+}
+
+/// The dotted paths of the keys that may be recorded. Lists add nothing to a path.
+struct KnownPaths(BTreeSet<String>);
+
+impl KnownPaths {
+    /// The `tensors` may be directly inside the `wrapper`, or under one of the format's `keys`.
+    fn new(wrapper: Option<&str>, keys: &[&str], tensors: &[TensorSpec]) -> Self {
+        let mut paths = BTreeSet::new();
+        for key in keys.iter().copied().map(Some).chain([None]) {
+            for name in tensors.iter().map(|tensor| Some(tensor.name.as_str())).chain([None]) {
+                let path = Vec::from_iter([wrapper, key, name].into_iter().flatten()).join(".");
+                paths.extend(parents(&path).map(str::to_owned));
+                paths.insert(path);
+            }
+        }
+        Self(paths)
+    }
+
+    /// Lists keep their lengths, because these show rows and columns.
+    fn blank(&self, value: &Value, prefix: &str) -> Value {
+        match value {
+            Value::Null => Value::Null,
+            Value::Bool(_) => false.into(),
+            Value::String(_) => "".into(),
+            Value::Number(number) if !number.is_f64() => 0.into(),
+            Value::Array(elements) => elements.iter().map(|element| self.blank(element, prefix)).collect(),
+            Value::Object(fields) if is_record(value) => {
+                let mut blank = Map::new();
+                for (key, inner) in fields {
+                    let path = format!("{prefix}{key}");
+                    if self.0.contains(&path) {
+                        blank.insert(key.clone(), self.blank(inner, &format!("{path}.")));
+                    } else {
+                        blank.insert(OTHER_KEYS.to_owned(), Value::Null);
+                    }
+                }
+                blank.into()
+            }
+            // Such an object represents NaN or an infinity.
+            Value::Number(_) | Value::Object(_) => 0.0.into(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_known_keys_and_no_values_are_recorded() {
+        let text = |name: &str| TensorSpec {
+            name: name.into(),
+            data_type: DataType::Bytes,
+            shape: vec![-1],
+            optional: false,
+        };
+        let paths = KnownPaths::new(Some("a.rows"), &[], &[text("p.yes"), text("tags")]);
+        let row = json!({ "p": { "yes": 0.5, "ann": 1 }, "tags": [{ "bob": 1 }, "x", 7, true] });
+        let blank = json!({ "p": { "yes": 0.0, "*": null }, "tags": [{ "*": null }, "", 0, false] });
+        assert_eq!(
+            paths.blank(&json!({ "a": { "rows": [row] }, "eve": 1, "joe": 2 }), ""),
+            json!({ "a": { "rows": [blank] }, "*": null })
+        );
+    }
+}
