@@ -12,6 +12,7 @@ mod lenient;
 mod matrix_rows;
 pub mod message;
 mod sent_field;
+mod shaped;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -30,6 +31,7 @@ use starling_tensors::json_records::Records;
 use starling_tensors::json_text::{Json, JsonKind};
 
 pub use self::for_service::read_for_service;
+pub use self::shaped::{push_key, shape_answer};
 use self::table::JsonTable;
 pub use self::wrapped::wrap_answer;
 use crate::RequestError;

@@ -2,16 +2,13 @@
 
 use std::borrow::Cow;
 
-use indexmap::IndexMap;
 use starling_engine::remote::{Envelope, ONLY_OUTPUT, Unwrapped};
 use starling_serving::request_schema::RequestSchema;
 use starling_tensors::json_text::{Json, JsonKind};
-use starling_tensors::json_writer::push_quoted;
 
+use super::shaped::Nesting;
 use super::{AnswerForm, Dialect, shortened};
 use crate::RequestError;
-
-const DEPTH_MAX: usize = 16;
 
 /// `None` unless the body has the model's envelope.
 pub(super) fn rows_in<'j>(body: Json<'j>, schema: &RequestSchema, dialect: Dialect) -> Option<Unwrapped<'j>> {
@@ -47,38 +44,8 @@ fn write_row(row: Json<'_>, json: &mut String) {
     let entries: Vec<(Cow<'_, str>, Json<'_>)> = row.entries().collect();
     match &entries[..] {
         [(name, value)] if name == ONLY_OUTPUT => json.push_str(value.text()),
-        _ => write_nested(entries.iter().map(|(name, value)| (&**name, *value)).collect(), 0, json),
+        _ => Nesting::EVERY_DOT.write_row(&entries, json),
     }
-}
-
-/// A name stays whole if its first part is a field of its own.
-fn write_nested(fields: Vec<(&str, Json<'_>)>, depth: usize, json: &mut String) {
-    let plain = fields.iter().filter(|(name, _)| !name.contains('.'));
-    let mut by_key = IndexMap::<_, _>::from_iter(plain.map(|(name, _)| (*name, Vec::new())));
-    let plain = by_key.len();
-    for (name, value) in fields {
-        let is_free = |(key, _): &(&str, &str)| {
-            depth < DEPTH_MAX && by_key.get_index_of(key).is_none_or(|it| it >= plain)
-        };
-        let (key, rest) =
-            name.split_once('.').filter(is_free).map_or((name, None), |(key, rest)| (key, Some(rest)));
-        by_key.entry(key).or_default().push((rest, value));
-    }
-    json.push('{');
-    for (place, (key, inner)) in by_key.into_iter().enumerate() {
-        json.extend((place > 0).then_some(','));
-        push_quoted(key, json);
-        json.push(':');
-        match inner[..] {
-            [(None, value), ..] => json.push_str(value.text()),
-            _ => write_nested(
-                inner.into_iter().filter_map(|(rest, it)| Some((rest?, it))).collect(),
-                depth + 1,
-                json,
-            ),
-        }
-    }
-    json.push('}');
 }
 
 #[cfg(test)]

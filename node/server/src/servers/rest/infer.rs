@@ -200,6 +200,7 @@ pub(super) async fn run_inference(
         finish_headers(&mut answer_headers);
         return Ok(relayed(*reply, answer_headers));
     }
+    let is_plain_text = form.is_plain_text(&answer);
     let encoded = match form.json_contents(&answer) > JSON_BYTES_MAX {
         false => form.encode(&answer, &decided),
         true => {
@@ -223,6 +224,7 @@ pub(super) async fn run_inference(
             answer_headers.insert(JSON_BYTES, HeaderValue::from(json_bytes));
             BINARY
         }
+        None if is_plain_text => HeaderValue::from_static("text/plain; charset=utf-8"),
         None => JSON,
     };
     answer_headers.insert(header::CONTENT_TYPE, content_type);

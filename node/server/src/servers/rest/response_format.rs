@@ -17,6 +17,11 @@ pub(super) trait ResponseFormat: Send + 'static {
     /// Number of raw bytes in the outputs that are written as JSON.
     fn json_contents(&self, answer: &ModelInferResponse) -> usize;
 
+    /// Whether the body will be plain text instead of JSON.
+    fn is_plain_text(&self, _: &ModelInferResponse) -> bool {
+        false
+    }
+
     /// Writes the body of an answer with raw outputs. An error says what cannot be written.
     fn encode(&self, answer: &ModelInferResponse, decided: DecisionFields<'_>) -> Result<Encoded, String>;
 }

@@ -1,14 +1,17 @@
 //! Writes the outputs of a prediction as plain JSON, in the form that goes with the request's envelope.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use serde_json::{Map, Value};
-use starling_api::json_rows::{AnswerForm, Dialect, PassThroughJson, wrap_answer};
+use starling_api::json_rows::{AnswerForm, Dialect, PassThroughJson, push_key, shape_answer, wrap_answer};
 use starling_api::rest::encode::{DecisionFields, Encoded};
+use starling_domain::Ordinal;
 use starling_domain::models::DataType;
 use starling_engine::parameters::RANKED_ROWS;
 use starling_engine::remote::Envelope;
+use starling_engine::remote::contract::{RequestForm, ResponseShape, RowsLayout};
 use starling_engine::tensor::respond::{MLFLOW_FORM_PARAMETER, marked_contents};
 use starling_proto::inference::ModelInferResponse;
 use starling_proto::inference::infer_parameter::ParameterChoice;
@@ -16,7 +19,10 @@ use starling_proto::inference::model_infer_response::InferOutputTensor;
 use starling_serving::context::AsSent;
 use starling_serving::explanations::{FACTORS, MISSING};
 use starling_serving::request::pass_through::KEPT_PARAMETER;
+use starling_serving::request_schema::RequestSchema;
 use starling_serving::request_schema::ranking::ServedList;
+use starling_tensors::bytes_elements;
+use starling_tensors::json_text::{Json, JsonKind};
 use starling_tensors::json_writer::{JsonWriter, Style, push_quoted, write_list};
 
 use crate::servers::rest::response_format::ResponseFormat;
@@ -35,6 +41,8 @@ pub(super) struct RowsAnswer {
     pub(super) as_sent: AsSent,
     /// The model's wrapper keys, if the caller has used them.
     pub(super) envelope: Option<Arc<Envelope>>,
+    /// Set if some version has the contract of a service.
+    pub(super) contracts: Option<Arc<RequestSchema>>,
 }
 
 /// The arrangement of the predictions in an envelope.
@@ -70,13 +78,35 @@ impl ResponseFormat for RowsAnswer {
         answer.raw_output_contents.iter().map(Bytes::len).sum::<usize>() + names * self.rows
     }
 
+    fn is_plain_text(&self, answer: &ModelInferResponse) -> bool {
+        let layout = self.service_shape(answer).and_then(|shape| shape.layout.as_ref());
+        layout.is_some_and(|layout| layout.rows == RowsLayout::Text)
+            && matches!(&answer.outputs[..], [only] if only.shape == [1])
+    }
+
     fn encode(&self, answer: &ModelInferResponse, _: DecisionFields<'_>) -> Result<Encoded, String> {
         let outputs = answer.outputs.iter().zip(&answer.raw_output_contents);
         let marked: Vec<_> =
             outputs.enumerate().filter_map(|(at, (it, raw))| Some((at, marked_contents(it, raw)?))).collect();
-        let mut fields = self.fields(answer, &marked)?;
+        let shape = self.service_shape(answer);
+        let mut fields = self.fields(answer, &marked, shape)?;
         let mut notes = Notes::of(answer);
         let mut json = String::with_capacity(JSON_BYTES_USUAL);
+        if let Some(layout) = shape.and_then(|shape| shape.layout.as_ref()) {
+            if layout.is_bare {
+                // A plain value cannot hold pass-through fields, and the service has not returned them either.
+                fields.retain(|field| self.kept.iter().all(|kept| kept.name != field.name));
+            }
+            // The headers have the notes.
+            self.write_records(&mut fields, &Notes::default(), &mut json)?;
+            json = shape_answer(layout, self.envelope.is_some(), &json);
+            if self.is_plain_text(answer) {
+                json = serde_json::from_str::<String>(&json).unwrap_or(json);
+            } else if let Some(envelope) = &self.envelope {
+                json = envelope.wrap_response(json);
+            }
+            return Ok(Encoded { body: json.into_bytes(), json_bytes: None });
+        }
         match self.form {
             AnswerForm::Row => self.write_record(&mut fields, 0, &notes, &mut json)?,
             AnswerForm::Rows => {
@@ -104,6 +134,23 @@ impl ResponseFormat for RowsAnswer {
 }
 
 impl RowsAnswer {
+    /// `None` unless the version that has answered replaces a service, and the request had that service's form.
+    fn service_shape(&self, answer: &ModelInferResponse) -> Option<&ResponseShape> {
+        let schema = self.contracts.as_ref()?;
+        let contract = schema.contract(Ordinal::new(answer.model_version.parse().ok()?))?;
+        let has_its_form = match contract.form {
+            RequestForm::Row | RequestForm::Vector => self.form == AnswerForm::Row,
+            RequestForm::List => self.form == AnswerForm::Rows,
+            RequestForm::Keyed => self.form == AnswerForm::Predictions,
+        };
+        let has_its_envelope = schema.envelope.is_some() == self.envelope.is_some();
+        let is_explained = [FACTORS, MISSING].iter().any(|name| answer.parameters.contains_key(*name));
+        contract
+            .response
+            .as_ref()
+            .filter(|_| contract.is_inherited() && has_its_form && has_its_envelope && !is_explained)
+    }
+
     /// The outputs and then the pass-through fields. Those are taken from the request's text where possible,
     /// because a tensor does not keep how a number was written.
     /// `marked` has the contents of the outputs with missing strings.
@@ -111,16 +158,24 @@ impl RowsAnswer {
         &'a self,
         answer: &'a ModelInferResponse,
         marked: &'a [(usize, Bytes)],
+        shape: Option<&ResponseShape>,
     ) -> Result<Vec<Field<'a>>, String> {
         let mut fields = Vec::with_capacity(answer.outputs.len());
         for (at, (output, raw)) in answer.outputs.iter().zip(&answer.raw_output_contents).enumerate() {
             let raw = marked.iter().find(|(place, _)| *place == at).map_or(raw, |(_, marked)| marked);
             if self.kept.iter().all(|field| field.name != output.name) {
-                fields.push(Field { name: &output.name, values: Values::Tensor(Tensor::new(output, raw)?) });
+                let is_json = shape.is_some_and(|shape| shape.json_outputs.contains(&output.name))
+                    && output.datatype == DataType::Bytes.name()
+                    && output.shape == [self.rows as i64];
+                let values = match is_json.then(|| json_values(raw)).flatten() {
+                    Some(values) => Values::Texts(Cow::Owned(values)),
+                    None => Values::Tensor(Tensor::new(output, raw)?),
+                };
+                fields.push(Field { name: &output.name, values });
             }
         }
         for PassThroughJson { name, values } in &self.kept {
-            fields.push(Field { name, values: Values::Texts(values) });
+            fields.push(Field { name, values: Values::Texts(Cow::Borrowed(values)) });
         }
         Ok(fields)
     }
@@ -209,7 +264,7 @@ struct Field<'a> {
 enum Values<'a> {
     Tensor(Tensor<'a>),
     /// JSON text for each row. Columns may also have one text for all rows.
-    Texts(&'a [String]),
+    Texts(Cow<'a, [String]>),
 }
 
 impl Field<'_> {
@@ -331,11 +386,20 @@ fn by_row(factors: &str) -> Vec<Value> {
     rows
 }
 
-/// Begins an entry of the object that is being written.
-fn push_key(name: &str, json: &mut String) {
-    if !json.ends_with('{') {
-        json.push(',');
+/// The JSON for each row of a string output: a list or an object as it is, and anything else as a string.
+fn json_values(raw: &[u8]) -> Option<Vec<String>> {
+    let mut writer = JsonWriter { data_type: DataType::Bytes, style: Style::Plain, rest: raw };
+    let mut values = Vec::new();
+    while let Some((element, rest)) = bytes_elements::split_first(writer.rest) {
+        let mut json = String::new();
+        match Json::parse(element) {
+            Ok(value) if matches!(value.kind(), JsonKind::List | JsonKind::Object) => {
+                json.push_str(value.text());
+                writer.rest = rest;
+            }
+            _ => writer.write(&[], &mut json).ok()?,
+        }
+        values.push(json);
     }
-    push_quoted(name, json);
-    json.push(':');
+    Some(values)
 }

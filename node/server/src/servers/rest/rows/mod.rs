@@ -91,6 +91,7 @@ where
     // An output of the model wins over a pass-through field of the same name.
     kept.retain(|field| schema.outputs.iter().all(|output| output.name != field.name));
     let envelope = schema.envelope.clone().filter(|_| is_wrapped);
+    let contracts = schema.has_contracts().then(|| Arc::clone(&schema));
     // The model may take long.
     drop((body, schema));
     let mut request =
@@ -99,7 +100,7 @@ where
     if verb == Verb::Explain {
         request.parameters.entry(WANTED.to_owned()).or_insert(InferParameter::TRUE);
     }
-    let answer = RowsAnswer { form, dialect, rows, kept, as_sent, envelope };
+    let answer = RowsAnswer { form, dialect, rows, kept, as_sent, envelope, contracts };
     run_inference(node, request, caller, &head.headers, answer).await
 }
 
