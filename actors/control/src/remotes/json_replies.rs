@@ -45,7 +45,11 @@ pub(super) fn relayed(
         Format::Json | Format::Row => body.rows,
         _ => body.rows.or(Some(1)),
     };
-    let rows = rows.map(|rows| rows as usize);
+    let is_vector = |length: usize| {
+        call.terms.parts.may_be_vector
+            && !parsed.as_ref().is_some_and(|answer| has_entries(envelope, answer, length))
+    };
+    let rows = rows.map(|rows| rows as usize).filter(|rows| !is_vector(*rows));
     let derived = parsed.or_else(as_text).ok_or_else(|| "it is not JSON".to_owned());
     let answer = match derived.and_then(|answer| by_row(format, unwrapped(envelope, answer)?, rows)) {
         Ok(values) => {
@@ -61,6 +65,14 @@ pub(super) fn relayed(
         }
     };
     RemoteAnswer { reply: Some(Box::new(reply)), is_rewritten, ..answer }
+}
+
+/// Whether the answer, or one of its fields, is a list of this length.
+fn has_entries(envelope: Option<&Envelope>, answer: &Value, length: usize) -> bool {
+    let is_column = |value: &Value| value.as_array().is_some_and(|all| all.len() == length);
+    unwrapped(envelope, answer.clone()).is_ok_and(|answer| {
+        is_column(&answer) || answer.as_object().is_some_and(|fields| fields.values().any(is_column))
+    })
 }
 
 /// See [`RemoteAnswer::is_rewritten`].

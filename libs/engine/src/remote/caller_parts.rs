@@ -27,6 +27,8 @@ pub struct CallerParts {
     pub written_rows: Vec<String>,
     /// Whether a push makes the call, and records the contract of the service.
     pub is_sample: bool,
+    /// Whether the body is a list of single values, and the response decides if they are rows or one row.
+    pub may_be_vector: bool,
 }
 
 impl CallerParts {

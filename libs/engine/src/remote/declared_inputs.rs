@@ -39,6 +39,10 @@ impl DeclaredInputs {
         self.0.is_empty()
     }
 
+    pub(super) fn shape(&self, name: &str) -> Option<&[i64]> {
+        self.0.get(name)?.shape.as_deref()
+    }
+
     /// Inputs that the sample lacks come last.
     pub(super) fn over(&self, mut inputs: Vec<TensorSpec>) -> Result<Vec<TensorSpec>, LoadError> {
         for (name, DeclaredInput { data_type, shape, optional }) in &self.0 {

@@ -11,7 +11,9 @@ use super::contract::Exchange;
 use super::declared_inputs::DeclaredInputs;
 use super::sample::{Sample, SampleBody};
 use super::session::inputs_of;
-use super::{CallTerms, CallerParts, RAW_BODIES_SINCE, RemoteCall, RemoteInput, RemoteLink, RemoteMetadata};
+use super::{
+    CallTerms, CallerParts, ONLY_INPUT, RAW_BODIES_SINCE, RemoteCall, RemoteInput, RemoteLink, RemoteMetadata,
+};
 use crate::LoadError;
 use crate::output_map::OutputMap;
 use crate::output_ref::OutputRef;
@@ -47,9 +49,16 @@ pub(super) fn described(
     if !declared.is_empty() && !own.inputs.is_empty() {
         return Err("inputs: the server declares its inputs itself; remove the option".to_owned().into());
     }
+    let mut undecided_length = None;
     let (sample, inputs, parts) = if own.takes_only_bodies {
-        let SampleBody { body, inputs, mut left_out } = SampleBody::read(folder, own.envelope.as_ref())?;
+        let SampleBody { mut body, inputs, mut left_out, vector_length } =
+            SampleBody::read(folder, own.envelope.as_ref())?;
         own.inputs = declared.over(inputs)?;
+        match (vector_length.filter(|_| level >= CONTRACTS_SINCE), declared.shape(ONLY_INPUT)) {
+            (Some(_), Some([_])) => body.rows = None,
+            (Some(length @ 2..), None) => undecided_length = Some(length as i64),
+            _ => {}
+        }
         left_out.retain(|name| own.inputs.iter().all(|input| input.name != *name));
         left_out.truncate(NAMED_MAX);
         warnings.extend((!left_out.is_empty()).then(|| {
@@ -87,7 +96,11 @@ pub(super) fn described(
     let sources = map.iter().flat_map(|map| &map.0).map(|it| OutputRef::parse(&it.from, is_declared).output);
     let sources = distinct(sources);
     let stop = RunStop::new().map_err(|error| error.to_string())?;
-    let parts = CallerParts { is_sample: level >= CONTRACTS_SINCE, ..parts };
+    let parts = CallerParts {
+        is_sample: level >= CONTRACTS_SINCE,
+        may_be_vector: undecided_length.is_some(),
+        ..parts
+    };
     let terms = CallTerms { parts: Arc::new(parts), ..CallTerms::default() };
     let call = |inputs: Vec<RemoteInput>| {
         let (expected, outputs) = (&own.outputs, &sources);
@@ -95,6 +108,10 @@ pub(super) fn described(
     };
     let refused = |error: RunError| format!("the service does not answer the sample: {error}");
     let answer = inputs.and_then(call).map_err(refused)?;
+    let is_one_row = answer.exchange.as_ref().is_some_and(|exchange| exchange.row_count.is_none());
+    if is_one_row && let Some(input) = own.inputs.first_mut() {
+        input.shape.extend(undecided_length);
+    }
     let spec = |(name, column): (String, OutputColumn)| {
         let shape = [-1].into_iter().chain(column.shape.into_iter().skip(1)).collect();
         TensorSpec { name, data_type: column.data_type, shape, optional: false }

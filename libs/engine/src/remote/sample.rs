@@ -31,6 +31,8 @@ pub(super) struct SampleBody {
     pub inputs: Vec<TensorSpec>,
     /// The fields that fit no tensor.
     pub left_out: Vec<String>,
+    /// The length of a body that is a list of single values, and so may be one row.
+    pub vector_length: Option<usize>,
 }
 
 impl SampleBody {
@@ -68,7 +70,11 @@ impl SampleBody {
         }
         let (rows, content_type) = (listed.map(|all| all.len() as u64), "application/json".to_owned());
         let body = RawBody { bytes: file.into(), content_type, rows, ..RawBody::default() };
-        Ok(Self { body, inputs, left_out })
+        let is_flat = |values: &&Vec<Value>| {
+            left_out.is_empty() && values.iter().all(|value| !value.is_array() && !is_record(value))
+        };
+        let vector_length = whole.as_array().filter(is_flat).map(Vec::len);
+        Ok(Self { body, inputs, left_out, vector_length })
     }
 }
 

@@ -4,14 +4,18 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
+use starling_engine::parameters::is_for_server;
 use starling_engine::remote::{ONLY_INPUT, ROW_KEYS};
 use starling_proto::inference::ModelInferRequest;
+use starling_serving::explanations::WANTED;
 use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
 use starling_tensors::json_column::JsonColumn;
 use starling_tensors::json_text::{Json, JsonKind};
 
 use super::sent_field::{SentField, located};
-use super::{AnswerForm, Dialect, PassThroughJson, RowsRequest};
+use super::{
+    AnswerForm, Dialect, PassThroughJson, RowsRequest, add_parameters, is_single_value, vector_input,
+};
 use crate::RequestError;
 
 /// Most cells that are derived, which counts the fields that rows leave out.
@@ -41,14 +45,16 @@ pub(super) fn derive(body: Json<'_>, schema: &RequestSchema, dialect: Dialect) -
     let mut listed = keys.filter_map(|key| at(body, key)).chain(split.and_then(|split| at(split, "data")));
     let (form, list) = match listed.find(|it| it.kind() == JsonKind::List) {
         Some(list) => (AnswerForm::Predictions, Some(list)),
-        None if body.kind() == JsonKind::List => (AnswerForm::Rows, Some(body)),
+        None if body.kind() == JsonKind::List && vector_input(body, schema).is_none() => {
+            (AnswerForm::Rows, Some(body))
+        }
         None => (AnswerForm::Row, None),
     };
     let names = split.and_then(|split| at(split, "columns")).into_iter().flat_map(Json::elements);
     let names: Vec<Cow<'_, str>> = names.map(|name| name.as_str().unwrap_or_default()).collect();
     let rows = list.map_or(1, |list| list.elements().count());
-    // The other entries of an envelope may be parameters.
-    let has_others = form == AnswerForm::Predictions && body.entries().nth(1).is_some();
+    let mut request = ModelInferRequest::default();
+    let has_others = form == AnswerForm::Predictions && !keep_parameters(body, &mut request);
     let mut cells = Cells {
         schema,
         by_field: vec![Vec::new(); schema.fields.len()],
@@ -63,7 +69,7 @@ pub(super) fn derive(body: Json<'_>, schema: &RequestSchema, dialect: Dialect) -
         let all = list.into_iter().flat_map(Json::elements).chain(list.is_none().then_some(body));
         all.enumerate().for_each(|(row, value)| cells.add_row(row, value, &names));
     }
-    let (mut request, mut is_complete) = (ModelInferRequest::default(), !cells.has_others && rows > 0);
+    let mut is_complete = !cells.has_others && rows > 0;
     let (mut kept, mut problem) = (Vec::new(), cells.problem.map(RequestError::from));
     for (field, values) in schema.fields.iter().zip(&cells.by_field) {
         let added = match values.is_empty() {
@@ -86,6 +92,22 @@ pub(super) fn derive(body: Json<'_>, schema: &RequestSchema, dialect: Dialect) -
     }
 }
 
+/// Adds the model's parameters to the request. Returns whether the envelope has nothing else but its rows.
+fn keep_parameters(envelope: Json<'_>, request: &mut ModelInferRequest) -> bool {
+    let mut entries = 1;
+    for parameters in ["params", "parameters"].into_iter().filter_map(|key| at(envelope, key)) {
+        if matches!(parameters.kind(), JsonKind::Object | JsonKind::Null)
+            && add_parameters(parameters, request).is_ok()
+        {
+            entries += 1;
+        }
+    }
+    // A service may have its own meaning for these, so they must not fail the request.
+    let count = request.parameters.len();
+    request.parameters.retain(|name, _| !is_for_server(name) && name != WANTED);
+    request.parameters.len() == count && envelope.entries().nth(entries).is_none()
+}
+
 fn at<'j>(object: Json<'j>, key: &str) -> Option<Json<'j>> {
     object.entries().find(|(name, _)| name == key).map(|(_, value)| value)
 }
@@ -100,6 +122,7 @@ impl<'j> Cells<'_, 'j> {
             (JsonKind::List, _) if !names.is_empty() => {
                 names.iter().zip(value.elements()).for_each(|(name, value)| self.add(row, name, value, 0));
             }
+            _ if names.len() == 1 && is_single_value(value) => self.add(row, &names[0], value, 0),
             (_, [_]) => self.by_field[0].push((row, value)),
             _ => self.add(row, ONLY_INPUT, value, 0),
         }

@@ -77,6 +77,8 @@ pub fn read_for_service(
 fn form_of(body: Json<'_>, read: &RowsRequest, schema: &RequestSchema) -> BodyForm {
     let entry = |key: &str| body.entries().find(|(name, _)| name == key).map(|(_, value)| value);
     let (form, rows) = match (read.form, body.kind()) {
+        // No format has this form, so only the service knows whether it takes it.
+        (AnswerForm::Row, JsonKind::List) => return BodyForm::Unknown,
         (AnswerForm::Row, _) => (BodyForm::Row, None),
         (AnswerForm::Rows, JsonKind::List) => (BodyForm::Rows, Some(body)),
         (AnswerForm::Rows, _) => return BodyForm::Translated,

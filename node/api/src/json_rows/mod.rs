@@ -22,6 +22,7 @@ mod wrapped;
 use std::borrow::Cow;
 
 use starling_engine::message_tensors::parameter_from_json;
+use starling_engine::remote::contract::RequestForm;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
 use starling_serving::context::AsSent;
@@ -195,10 +196,16 @@ fn read_json<'j>(
             add_rows_or_columns(&mut table, body)?;
             AnswerForm::Outputs
         }
-        (JsonKind::List, _) => {
-            table.add_rows(body)?;
-            AnswerForm::Rows
-        }
+        (JsonKind::List, _) => match vector_input(body, schema) {
+            Some(input) => {
+                table.add_vector(input, body)?;
+                AnswerForm::Row
+            }
+            None => {
+                table.add_rows(body)?;
+                AnswerForm::Rows
+            }
+        },
         (JsonKind::Object, _) => {
             // An object with more entries has a key that is unknown or repeated, and these include it.
             let entries_max = schema.fields.len() + schema.matrices.len() + ENVELOPE_KEYS.len() + 1;
@@ -239,6 +246,27 @@ fn finish(
     let as_sent = table.as_sent();
     let (rows, kept) = table.finish(&mut request)?;
     Ok(RowsRequest { request, form, rows, kept, as_sent, is_wrapped: false })
+}
+
+/// Returns the only input if it takes several values in a row, and the list has single values and so is one row.
+fn vector_input<'s>(list: Json<'_>, schema: &'s RequestSchema) -> Option<&'s str> {
+    if schema.has_lookups() || schema.ranking.is_some() || !is_single_value(list.elements().next()?) {
+        return None;
+    }
+    let name = match (&schema.main.unnamed, &schema.main.matrix, &schema.fields[..]) {
+        (Some(name), ..) => name,
+        (_, Some(matrix), _) => &matrix.name,
+        (_, _, [only]) => &only.name,
+        _ => return None,
+    };
+    // An input of any width also takes rows of one value.
+    let is_of_service =
+        schema.contract(schema.ordinal).is_some_and(|contract| contract.form == RequestForm::Vector);
+    matches!(schema.input_type(name)?.1, [_, width] if *width > 1 || is_of_service).then_some(name.as_str())
+}
+
+fn is_single_value(value: Json<'_>) -> bool {
+    !matches!(value.kind(), JsonKind::List | JsonKind::Object)
 }
 
 /// Reads the rows under `rows_key`, and the options beside them.

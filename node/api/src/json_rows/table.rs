@@ -18,7 +18,8 @@ use starling_tensors::ranks::ItemId;
 
 use super::matrix_rows::MatrixRows;
 use super::sent_field::{SentField, located};
-use super::{Dialect, PassThroughJson, is_same, shortened};
+use super::{Dialect, PassThroughJson, is_same, is_single_value, shortened};
+use crate::RequestError;
 
 /// Most names of fields that an error lists.
 const LISTED_MAX: usize = 20;
@@ -101,6 +102,12 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         Ok(())
     }
 
+    /// Adds the only row of a request, which is the value of one input.
+    pub(super) fn add_vector(&mut self, input: &str, vector: Json<'j>) -> Result<(), RequestError> {
+        self.add_value(self.index_of(input, None)?, vector)?;
+        Ok(self.end_row()?)
+    }
+
     /// Adds the only row of a request.
     pub(super) fn add_only_row(&mut self, entries: Vec<(Cow<'j, str>, Json<'j>)>) -> Result<(), String> {
         match self.add_as_matrix(|matrix| matrix.add_row(entries.iter().cloned(), |_, _| {})) {
@@ -170,7 +177,8 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         }
         for row in rows.elements() {
             let (number, wanted) = (self.rows + 1, indexes.len());
-            let mut values = row.elements();
+            // As in pandas, the rows of one column need not be lists.
+            let mut values = row.elements().chain((wanted == 1 && is_single_value(row)).then_some(row));
             for index in &indexes {
                 let missing = || {
                     let problem =

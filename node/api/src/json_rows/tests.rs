@@ -447,3 +447,24 @@ fn rows_that_repeat_their_keys_are_read_like_rows_that_are_spaced_differently() 
     }
     assert!(accepted > 100, "{accepted}");
 }
+
+#[test]
+fn a_flat_list_is_one_row_only_if_a_row_needs_several_values() {
+    let split = r#"{"dataframe_split": {"columns": ["x"], "data": [1, 2]}}"#;
+    for (declared, body, form, shape) in [
+        (&[-1, 2][..], "[1, 2]", AnswerForm::Row, &[1, 2][..]),
+        (&[-1, -1], "[1, 2]", AnswerForm::Rows, &[2, 1]),
+        (&[-1], "[1, 2]", AnswerForm::Rows, &[2]),
+        (&[-1], split, AnswerForm::Predictions, &[2]),
+    ] {
+        let found = predict(body, &schema(vec![input("x", "FP32", declared)])).unwrap();
+        assert_eq!((found.form, &found.request.inputs[0].shape[..]), (form, shape), "{declared:?}");
+    }
+}
+
+#[test]
+fn nested_rows_keep_their_parameters() {
+    let body = r#"{"instances": [{"a": {"b": 1}}], "params": {"factor": 2}}"#;
+    let found = predict(body, &schema(vec![input("a.b", "FP32", &[-1])])).unwrap();
+    assert_eq!(Vec::from_iter(found.request.parameters.keys()), ["factor"]);
+}
