@@ -37,6 +37,8 @@ pub(crate) struct MappedOutput {
     pub element: Option<usize>,
     pub is_by_name: bool,
     pub data_type: Option<DataType>,
+    /// Whether each row's value is put in a list, by `shape: [1]`.
+    pub adds_axis: bool,
 }
 
 #[derive(Deserialize)]
@@ -47,6 +49,7 @@ enum Written {
         from: String,
         #[serde(rename = "type")]
         data_type: Option<String>,
+        shape: Option<Vec<i64>>,
     },
 }
 
@@ -155,14 +158,20 @@ impl MappedOutput {
             element: None,
             is_by_name: false,
             data_type: None,
+            adds_axis: false,
         }
     }
 
     fn parse(name: String, written: Written) -> Result<Self, String> {
-        let (from, data_type) = match written {
-            Written::From(from) => (from, None),
-            Written::Typed { from, data_type } => (from, data_type),
+        let (from, data_type, shape) = match written {
+            Written::From(from) => (from, None, None),
+            Written::Typed { from, data_type, shape } => (from, data_type, shape),
         };
+        if shape.as_ref().is_some_and(|shape| *shape != [1]) {
+            return Err(format!(
+                "outputs.{name}: the shape can only be [1], which puts each value in a list"
+            ));
+        }
         let known = |written: String| {
             let data_type = DataType::from_name(&written).filter(|it| !it.is_half());
             data_type.ok_or_else(|| {
@@ -170,12 +179,12 @@ impl MappedOutput {
             })
         };
         let data_type = data_type.map(known).transpose()?;
-        Ok(Self { name, from, element: None, is_by_name: false, data_type })
+        Ok(Self { name, from, element: None, is_by_name: false, data_type, adds_axis: shape.is_some() })
     }
 
     fn spec(&self, own: &TensorSpec) -> Result<TensorSpec, String> {
         let Self { name, from, .. } = self;
-        let shape = match (self.element, &own.shape[..]) {
+        let mut shape = match (self.element, &own.shape[..]) {
             (None, shape) => shape.to_vec(),
             (Some(element), [rows, width]) if *width < 0 || element < *width as usize => vec![*rows],
             (Some(element), shape) => {
@@ -185,6 +194,14 @@ impl MappedOutput {
                 ));
             }
         };
+        if self.adds_axis {
+            if shape.len() != 1 {
+                return Err(format!(
+                    "outputs.{name}: `shape` needs a single value for each row, and '{from}' has the shape {shape:?}"
+                ));
+            }
+            shape.push(1);
+        }
         let data_type = self.data_type.unwrap_or(own.data_type);
         if data_type == DataType::Bytes && own.data_type.is_float() {
             return Err(format!("outputs.{name}: the floats of '{from}' cannot become BYTES"));
@@ -195,14 +212,15 @@ impl MappedOutput {
     /// No error has a value of the output.
     pub(crate) fn apply(&self, own: &OutputColumn) -> Result<OutputColumn, String> {
         let (from, data_type) = (&self.from, self.data_type.unwrap_or(own.data_type));
-        let (shape, first, step) = match (self.element, &own.shape[..]) {
-            (None, _) if data_type == own.data_type => return Ok(own.clone()),
+        let (mut shape, first, step) = match (self.element, &own.shape[..]) {
+            (None, _) if data_type == own.data_type && !self.adds_axis => return Ok(own.clone()),
             (None, shape) => (shape.to_vec(), 0, 1),
             (Some(element), [rows, width]) if element < *width as usize => {
                 (vec![*rows], element, *width as usize)
             }
             (Some(element), _) => return Err(format!("a row of '{from}' has no element {}", element + 1)),
         };
+        shape.extend(self.adds_axis.then_some(1));
         let all = Elements::of(own.data_type, &own.raw);
         let values = all.iter().skip(first).step_by(step).map(|element| match own.data_type {
             DataType::Bytes if element == MISSING_TEXT => Scalar::Null,
@@ -256,6 +274,14 @@ mod tests {
         let map = map.map_err(|error| error.to_string())?;
         map.specs(&[spec])?;
         map.0[0].apply(&own)
+    }
+
+    #[test]
+    fn a_shape_puts_only_single_values_in_lists() {
+        let lists = column_of(DataType::Fp64, vec![2, 1], [1.0, 2.0].map(Scalar::Float).into_iter());
+        assert_eq!(mapped(json!({ "from": "p[2]", "shape": [1] })).ok(), lists);
+        assert!(mapped(json!({ "from": "p", "shape": [1] })).unwrap_err().contains("single value"));
+        assert!(mapped(json!({ "from": "p[2]", "shape": [2] })).unwrap_err().contains("only be [1]"));
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use starling_domain::Signature;
-use starling_domain::models::{CLASSES_SINCE, OutputClasses};
+use starling_domain::models::{CLASSES_SINCE, CONTRACTS_SINCE, OutputClasses};
 use starling_trees::TreeError;
 
 use super::bundle::ModelKind;
@@ -101,6 +101,11 @@ impl ModelSession {
         };
         if runtime.lowest_level < CLASSES_SINCE && !output_classes::declared(path)?.is_empty() {
             return too_early("the option classes");
+        }
+        if runtime.lowest_level < CONTRACTS_SINCE
+            && map.iter().flat_map(|map| &map.0).any(|mapped| mapped.adds_axis)
+        {
+            return too_early("a shape in the option outputs");
         }
         let is_remote = matches!(ModelKind::of(path), Ok(ModelKind::Remote));
         if !is_remote && runtime.registered().is_none() && !DeclaredInputs::of(path)?.is_empty() {

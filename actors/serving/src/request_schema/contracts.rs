@@ -1,12 +1,111 @@
 //! Lets a version with the contract of a service take that service's requests.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
+use starling_domain::models::{DataType, NameFinder, TensorSpec};
 use starling_domain::{Ordinal, Signature, State, Version};
-use starling_engine::remote::contract::Contract;
+use starling_engine::message_tensors::{self, cast_input, push_input};
+use starling_engine::remote::contract::{Contract, RequestForm};
+use starling_engine::tensor::input_rules::{missing_parameter, positions_parameter};
+use starling_proto::inference::ModelInferRequest;
+use starling_proto::inference::infer_parameter::ParameterChoice;
+use starling_tensors::json_column::JsonColumn;
+use starling_tensors::missing::{ABSENT_PARAMETER, NULL_PARAMETER};
+use starling_tensors::names::letters;
 
-use super::{RequestSchema, Role};
+use super::{DeclaredFields, RequestSchema, Role};
+
+/// Most missing values that are added to a request.
+const FILLED_MAX: usize = 1 << 22;
+
+/// The changes that the requests of a service need for one version.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Adapter {
+    pub binding: Option<Binding>,
+    /// The inputs that are optional only for the service. If they are absent, they arrive as missing values.
+    pub filled: Vec<TensorSpec>,
+}
+
+/// The only input of a service feeds the only input of a version, whatever their names.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Binding {
+    pub service_name: String,
+    /// It may be a matrix with named columns.
+    pub input: TensorSpec,
+}
+
+impl Adapter {
+    pub(super) fn new(contract: &Contract, signature: &Signature, declared: &DeclaredFields) -> Self {
+        let looked_up = Vec::from_iter(
+            declared.lookups.iter().flat_map(|lookup| &lookup.inputs).map(|input| &input.name),
+        );
+        let optional = contract.signature.inputs.iter().filter(|input| input.optional);
+        let optional: HashSet<String> = optional.map(|input| letters(&input.name)).collect();
+        let is_filled = |input: &&TensorSpec| {
+            !input.optional
+                && matches!(input.shape[..], [-1] | [-1, 1])
+                && optional.contains(&letters(&input.name))
+                && !looked_up.contains(&&input.name)
+        };
+        let has_lookup = looked_up.iter().any(|name| signature.knows_input(name));
+        Self {
+            binding: Binding::new(contract, signature, declared).filter(|_| !has_lookup),
+            filled: signature.by_column().inputs.iter().filter(is_filled).cloned().collect(),
+        }
+    }
+
+    /// The binding, if it changes the name.
+    pub fn renaming(&self) -> Option<&Binding> {
+        self.binding.as_ref().filter(|binding| binding.service_name != binding.input.name)
+    }
+
+    /// Whether the service's callers need not send this required input.
+    pub fn provides(&self, name: &str) -> bool {
+        self.renaming().is_some() || self.filled.iter().any(|input| input.name == name)
+    }
+}
+
+impl Binding {
+    fn new(contract: &Contract, signature: &Signature, declared: &DeclaredFields) -> Option<Self> {
+        let sent =
+            Vec::from_iter(contract.signature.inputs.iter().filter(|input| !declared.names(&input.name)));
+        let by_matrix = signature.by_matrix();
+        let ([sent], [input]) = (&sent[..], &by_matrix.inputs[..]) else { return None };
+        let fits = |(sent, own): (&i64, &i64)| sent == own || *sent < 0 || *own < 0;
+        let is_bound = !sent.optional
+            && !declared.names(&input.name)
+            && sent.shape.len() == input.shape.len()
+            && sent.shape.iter().zip(&input.shape).all(fits)
+            && (sent.data_type == DataType::Bytes) == (input.data_type == DataType::Bytes);
+        is_bound.then(|| Self { service_name: sent.name.clone(), input: input.clone() })
+    }
+}
+
+/// Returns a version for each replaced service whose inputs differ from those of a successor. As idle versions, they keep
+/// those inputs known after the service is deleted.
+pub(super) fn replaced_services(
+    versions: &[(Role, &Version)],
+    contracts: &BTreeMap<Ordinal, Arc<Contract>>,
+) -> Vec<Version> {
+    let mut services: Vec<Version> = Vec::new();
+    for (_, version) in versions {
+        let Some(contract) = contracts.get(&version.ordinal) else { continue };
+        let signature = &contract.signature;
+        let own = version.signature.input_finder();
+        if services.iter().all(|service| service.signature != *signature)
+            && signature.inputs.iter().any(|input| own.get(&input.name) != Some(input))
+        {
+            // No real version has this ordinal.
+            services.push(Version {
+                ordinal: Ordinal::new(0),
+                signature: signature.clone(),
+                ..Version::clone(version)
+            });
+        }
+    }
+    services
+}
 
 /// The contract for a new local version: that of the model's main version, if it has all outputs of the service.
 pub fn inherited_contract(state: &State, model: &str, signature: &Signature) -> Option<String> {
@@ -43,4 +142,102 @@ impl RequestSchema {
     pub fn contract(&self, version: Ordinal) -> Option<&Contract> {
         self.contracts.get(&version).map(Arc::as_ref)
     }
+
+    /// Whether a manifest or a contract shows that a service answers for this version.
+    pub fn is_remote(&self, version: &Version) -> bool {
+        self.remote_labels.iter().any(|label| label == version.label.as_str())
+            || self.contract(version.ordinal).is_some_and(|contract| !contract.is_inherited())
+    }
+
+    pub fn adapter(&self, version: Ordinal) -> Option<&Adapter> {
+        self.adapters.get(&version)
+    }
+
+    /// Whether the main version's service has this key in its only row, so that it is not the key of an envelope.
+    pub fn is_key_of_service(&self, key: &str) -> bool {
+        self.contract(self.ordinal)
+            .is_some_and(|contract| contract.form == RequestForm::Row && contract.signature.knows_input(key))
+    }
+
+    /// The main version's name for a bound input, and any other name as it is.
+    pub(super) fn bound_name<'a>(&'a self, name: &'a str) -> &'a str {
+        match self.adapter(self.ordinal).and_then(Adapter::renaming) {
+            Some(binding) if binding.service_name == name => &binding.input.name,
+            _ => name,
+        }
+    }
+
+    /// Gives the bound input the name and type that this version has for it, unless the request has the version's own.
+    pub(super) fn bind(&self, request: &mut ModelInferRequest, version: &Version) {
+        let Some(Binding { service_name, input }) =
+            self.adapter(version.ordinal).and_then(|adapter| adapter.binding.as_ref())
+        else {
+            return;
+        };
+        let takes = version.signature.known_inputs();
+        if request.inputs.iter().any(|sent| takes(&sent.name)) {
+            return;
+        }
+        // Values without a name were read as the main version's input.
+        let names = [service_name.as_str(), self.bound_name(service_name)];
+        if let Some(index) =
+            names.iter().find_map(|name| request.inputs.iter().position(|sent| sent.name == *name))
+        {
+            request.inputs[index].name.clone_from(&input.name);
+            if request.inputs[index].datatype != input.data_type.name() {
+                cast_input(request, index, input.data_type);
+            }
+        }
+    }
+
+    /// Adds the absent inputs of [`Adapter::filled`]. If that is not possible, the version refuses the request.
+    pub(super) fn fill(&self, request: &mut ModelInferRequest, version: &Version) {
+        let Some(adapter) = self.adapter(version.ordinal).filter(|adapter| !adapter.filled.is_empty()) else {
+            return;
+        };
+        let absent: Vec<&TensorSpec> = {
+            let sent = NameFinder::new(&request.inputs, |input| input.name.as_str());
+            let is_in_matrix = |name: &str| {
+                self.matrices
+                    .iter()
+                    .any(|matrix| sent.contains(&matrix.input.name) && matrix.has_column(name))
+            };
+            adapter
+                .filled
+                .iter()
+                .filter(|input| !sent.contains(&input.name) && !is_in_matrix(&input.name))
+                .collect()
+        };
+        if absent.is_empty() {
+            return;
+        }
+        // A shape counts only if it has its contents.
+        let tensors = message_tensors::inputs(request)
+            .into_iter()
+            .filter(|(_, tensor)| tensor.raw.as_ref().is_some_and(|raw| !raw.is_empty()));
+        let rows =
+            tensors.filter_map(|(_, tensor)| tensor.shape.first().copied()).max().unwrap_or(1) as usize;
+        if rows.saturating_mul(absent.len()) <= FILLED_MAX {
+            for input in absent {
+                push_missing(request, input, rows);
+            }
+        }
+    }
+}
+
+/// Adds an input as if each row of plain JSON had left it out.
+fn push_missing(request: &mut ModelInferRequest, input: &TensorSpec, rows: usize) -> Option<()> {
+    let mut column = JsonColumn::new(input.data_type, &input.shape, false);
+    (0..rows).all(|_| column.push_gap(false)).then_some(())?;
+    let shape = column.shape_of_rows()?;
+    let has_null = column.first_null_row > 0;
+    let contents = column.finish().ok()?;
+    push_input(request, &input.name, contents.data_type, shape, contents.raw.into());
+    let parameters = &mut request.inputs.last_mut()?.parameters;
+    parameters.extend([positions_parameter(ABSENT_PARAMETER, &Vec::from_iter(0..rows))]);
+    parameters.extend((!contents.missing.is_empty()).then(|| missing_parameter(&contents.missing)));
+    if has_null {
+        parameters.insert(NULL_PARAMETER.to_owned(), ParameterChoice::Uint64Param(1).into());
+    }
+    Some(())
 }

@@ -42,6 +42,7 @@ impl RequestSchema {
         }
         let signature = &version.signature;
         self.respell(request, version);
+        self.fill(request, version);
         named_columns::adapt(request, signature, self.matrices_for(version))?;
         match self.versions_differ {
             true => {
@@ -81,7 +82,7 @@ impl RequestSchema {
 
     /// Like [`Self::fit`], but returns `None` if the request lacks an input that the version needs, or has a
     /// matrix whose columns the version would read in another order than the live one.
-    pub(crate) fn fitted(&self, request: &ModelInferRequest, version: &Version) -> Option<ModelInferRequest> {
+    pub fn fitted(&self, request: &ModelInferRequest, version: &Version) -> Option<ModelInferRequest> {
         if let Some((live, own)) = self.matrices.first().zip(version.signature.matrix.as_ref())
             && live.columns != own.columns
             && request.inputs.iter().any(|sent| [live, own].iter().all(|it| it.is(&sent.name, &sent.shape)))

@@ -25,7 +25,7 @@ use starling_tensors::names::NameIndex;
 
 use self::bindings::BoundLookup;
 use self::ranking::RankRules;
-pub use contracts::inherited_contract;
+pub use contracts::{Adapter, Binding, inherited_contract};
 pub use declared::{DeclaredFields, LookedUp};
 pub use main_inputs::MainInputs;
 
@@ -108,6 +108,8 @@ pub struct RequestSchema {
     pub envelope: Option<Arc<Envelope>>,
     /// Only a node's own schema has them.
     contracts: BTreeMap<Ordinal, Arc<Contract>>,
+    /// One for each version with a contract.
+    adapters: BTreeMap<Ordinal, Adapter>,
     by_name: HashMap<String, usize>,
     /// Has an empty name for each field that only idle versions take, so that a push does not change what a name means.
     similar: NameIndex,
@@ -123,6 +125,8 @@ pub struct RequestSchema {
     number_types: HashMap<String, HashSet<DataType>>,
     /// See [`DeclaredFields::remote_labels`].
     remote_labels: Vec<String>,
+    /// Whether some version has another name for its service's input.
+    has_bound_inputs: bool,
     has_lookups: bool,
     has_extra_fields: bool,
     versions_differ: bool,
@@ -180,6 +184,15 @@ impl RequestSchema {
     fn new(versions: &[(Role, &Version)], declared: DeclaredFields) -> Self {
         let Some((_, main)) = versions.first() else { return Self::default() };
         let contracts = contracts::parse(versions);
+        let adapters = BTreeMap::from_iter(versions.iter().filter_map(|(_, version)| {
+            Some((
+                version.ordinal,
+                Adapter::new(contracts.get(&version.ordinal)?, &version.signature, &declared),
+            ))
+        }));
+        let services = contracts::replaced_services(versions, &contracts);
+        let idle = services.iter().map(|service| (Role::Idle, service));
+        let versions = &Vec::from_iter(versions.iter().copied().chain(idle))[..];
         let mut schema = Self {
             ordinal: main.ordinal,
             contracts,
@@ -222,7 +235,9 @@ impl RequestSchema {
                 if !input.optional && *role >= Role::Routed {
                     field.presence = Presence::Expected;
                 }
-                if !input.optional && *role >= Role::ByRule {
+                let is_provided =
+                    adapters.get(&version.ordinal).is_some_and(|adapter| adapter.provides(&input.name));
+                if !input.optional && *role >= Role::ByRule && !is_provided {
                     *needed_by.entry(input.name).or_default() += 1;
                 }
             }
@@ -231,6 +246,13 @@ impl RequestSchema {
         for field in schema.fields.iter_mut().filter(|field| needed_by.get(&field.name) == Some(&answering)) {
             field.presence = Presence::Required;
         }
+        if let Some(binding) = adapters.get(&main.ordinal).and_then(Adapter::renaming)
+            && let Some(index) = schema.position(&binding.service_name)
+        {
+            schema.fields[index].presence = Presence::Expected;
+        }
+        schema.has_bound_inputs = adapters.values().any(|adapter| adapter.renaming().is_some());
+        schema.adapters = adapters;
         let others = versions.iter().filter(|(role, _)| *role > Role::Idle).map(|(_, version)| *version);
         schema.main = MainInputs::of(main, &schema, others, &declared);
         schema.declare(declared);

@@ -48,7 +48,9 @@ impl SentFields {
                 places.push(place);
                 places.extend(schema.spellings_of(place));
             }
-            if let Some(index) = schema.matrices.iter().position(|one| one.is(&input.name, &input.shape)) {
+            if let Some(index) =
+                schema.matrices.iter().position(|one| one.is(schema.bound_name(&input.name), &input.shape))
+            {
                 places.push(schema.fields.len() + index);
                 places.extend(schema.matrices[index].columns.iter().filter_map(|name| schema.position(name)));
             }

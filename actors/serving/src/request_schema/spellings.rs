@@ -55,11 +55,12 @@ impl RequestSchema {
     }
 
     pub fn has_respelled_inputs(&self) -> bool {
-        !self.spellings.is_empty()
+        !self.spellings.is_empty() || self.has_bound_inputs
     }
 
     /// Gives the inputs of a request the names that this version has for them.
     pub(super) fn respell(&self, request: &mut ModelInferRequest, version: &Version) {
+        self.bind(request, version);
         if self.spellings.is_empty() {
             return;
         }

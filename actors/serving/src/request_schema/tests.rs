@@ -173,3 +173,25 @@ fn each_version_gets_a_respelled_input_under_its_own_name() {
         }
     }
 }
+
+fn successor(service: Version, inputs: &[&str]) -> Version {
+    let contract = serde_json::json!({ "signature": service.signature, "form": "Row", "request": {} });
+    Version { contract: Some(contract.to_string().into()), ..version(inputs) }
+}
+
+#[test]
+fn a_successor_takes_the_requests_of_a_deleted_service() {
+    let received = |version: &Version, sent: &[&str]| {
+        let schema = RequestSchema::new(&[(Role::Main, version)], DeclaredFields::default());
+        let inputs = schema.fitted(&request(sent), version)?.inputs;
+        Some(Vec::from_iter(inputs.into_iter().map(|input| input.name)).join(" "))
+    };
+    let bound = successor(version(&["features"]), &["x"]);
+    assert_eq!(received(&bound, &["features", "typo"]).unwrap(), "x typo");
+    assert_eq!(received(&bound, &["features", "typo", "x"]).unwrap(), "typo x");
+    let mut service = version(&["age", "zip", "channel"]);
+    service.signature.inputs[1].optional = true;
+    let filled = successor(service, &["age", "zip"]);
+    assert_eq!(received(&filled, &["age", "channel"]).unwrap(), "age zip");
+    assert_eq!(received(&filled, &["zip"]), None);
+}

@@ -116,7 +116,11 @@ impl RemoteSession {
             // A conversion to texts does not show whether the service has texts.
             let is_converted = mapped.data_type.replace(spec.data_type).is_some();
             let data_type = if is_converted { DataType::Fp64 } else { spec.data_type };
-            let shape = if mapped.element.is_some() { vec![-1, -1] } else { spec.shape.clone() };
+            let shape = match mapped.element {
+                Some(_) => vec![-1, -1],
+                None if mapped.adds_axis => vec![-1],
+                None => spec.shape.clone(),
+            };
             expected.push(TensorSpec { name: mapped.from.clone(), data_type, shape, optional: false });
         }
         let kinds = vec![OutputKind::Tensor; map.len()];

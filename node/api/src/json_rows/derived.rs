@@ -41,7 +41,10 @@ struct Cells<'s, 'j> {
 
 pub(super) fn derive(body: Json<'_>, schema: &RequestSchema, dialect: Dialect) -> Derived {
     let split = at(body, "dataframe_split");
-    let keys = ROW_KEYS.into_iter().chain(["inputs"]).filter(|key| !schema.main_knows(key));
+    let keys = ROW_KEYS
+        .into_iter()
+        .chain(["inputs"])
+        .filter(|key| !schema.main_knows(key) && !schema.is_key_of_service(key));
     let mut listed = keys.filter_map(|key| at(body, key)).chain(split.and_then(|split| at(split, "data")));
     let (form, list) = match listed.find(|it| it.kind() == JsonKind::List) {
         Some(list) => (AnswerForm::Predictions, Some(list)),
@@ -129,7 +132,9 @@ impl<'j> Cells<'_, 'j> {
     }
 
     fn add(&mut self, row: usize, name: &str, value: Json<'j>, depth: usize) {
-        match self.schema.position(name).map(|place| &mut self.by_field[place]) {
+        // The main version may spell the input of its service differently.
+        let index = self.schema.position(name).and_then(|_| self.schema.meant_by(name));
+        match index.map(|place| &mut self.by_field[place]) {
             Some(values) if values.last().is_none_or(|(last, _)| *last < row) => values.push((row, value)),
             None if value.kind() == JsonKind::Object && depth < DEPTH_MAX => {
                 let is_inside = |field: &RequestField| {

@@ -137,11 +137,12 @@ fn read_in_one_pass(body: &[u8], schema: &RequestSchema, dialect: Dialect) -> Op
 
 fn read_rows(body: Json<'_>, schema: &RequestSchema, dialect: Dialect) -> Result<RowsRequest, RequestError> {
     read_as_written(body, schema, dialect).or_else(|error| {
-        // The callers of a service keep their nested objects when a local version has replaced it.
+        // The callers of a service keep their nested objects and bare values when a local version has replaced it.
         let may_be_nested = matches!(dialect, Dialect::Predict | Dialect::Mlflow)
             && schema.ranking.is_none()
             && !schema.has_lookups()
-            && schema.fields.iter().any(|field| field.name.contains('.'));
+            && (schema.fields.iter().any(|field| field.name.contains('.'))
+                || schema.has_contracts() && is_single_value(body) && body.kind() != JsonKind::Null);
         match may_be_nested.then(|| derived::derive(body, schema, dialect)) {
             Some(derived) if derived.is_complete => Ok(derived.read),
             derived => Err(derived.and_then(|it| it.nested_problem).unwrap_or(error)),
@@ -217,7 +218,9 @@ fn read_json<'j>(
                     || schema.knows(key) && !entries.iter().all(|(name, _)| is_of_envelope(name))
             };
             let has = |key: &str| {
-                entries.iter().any(|(name, _)| name == key) && (dialect == Dialect::Mlflow || !is_field(key))
+                entries.iter().any(|(name, _)| name == key)
+                    && (dialect == Dialect::Mlflow || !is_field(key))
+                    && !schema.is_key_of_service(key)
             };
             let is_split = || has("columns") && has("data");
             match ENVELOPES.into_iter().find(|key| has(key)).or_else(|| is_split().then_some("data")) {

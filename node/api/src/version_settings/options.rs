@@ -106,7 +106,7 @@ enum Category {
 #[serde(
     untagged,
     deny_unknown_fields,
-    expecting = "must be an output such as probabilities[2], or have `from` and `type`"
+    expecting = "must be an output such as probabilities[2], or have `from` and `type` or `shape`"
 )]
 #[schemars(inline)]
 pub(super) enum OutputSource {
@@ -115,8 +115,11 @@ pub(super) enum OutputSource {
         /// An output of the model, or one element of it: its class, or its position from 1.
         from: String,
         /// Such as FP64, INT64, BOOL or BYTES.
-        #[serde(rename = "type")]
-        data_type: String,
+        #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
+        data_type: Option<String>,
+        /// [1] puts each row's value in a list.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        shape: Option<Vec<i64>>,
     },
 }
 
@@ -169,9 +172,11 @@ fn mapped_output(text: &str) -> Result<(String, OutputSource), String> {
     // TensorFlow's outputs are called like `dense:0`, and a class may have a colon too.
     let is_type = |last: &str| last.starts_with(char::is_uppercase) && !last.ends_with(']');
     let source = match source.rsplit_once(':').filter(|(_, last)| is_type(last)) {
-        Some((from, data_type)) => {
-            OutputSource::Converted { from: from.to_owned(), data_type: data_type.to_owned() }
-        }
+        Some((from, data_type)) => OutputSource::Converted {
+            from: from.to_owned(),
+            data_type: Some(data_type.to_owned()),
+            shape: None,
+        },
         None => OutputSource::Unconverted(source.to_owned()),
     };
     Ok((name.to_owned(), source))

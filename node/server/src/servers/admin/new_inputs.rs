@@ -24,7 +24,8 @@ pub(super) struct CallerChanges<'a> {
     version: &'a Version,
     /// New required inputs that callers must send.
     pub(super) sent: Vec<String>,
-    /// Inputs of the stable version that this one spells differently. Callers need not change for them.
+    /// Inputs of the stable version that this one spells differently, and those that a service's contract provides.
+    /// Callers need not change for them.
     respelled: Vec<String>,
     /// New required inputs that lookups provide.
     looked_up: Vec<String>,
@@ -32,6 +33,8 @@ pub(super) struct CallerChanges<'a> {
     keys: Vec<String>,
     /// A matrix that both versions take, with different meanings of its columns.
     reordered: Option<&'a str>,
+    /// The stable version, if it is remote.
+    service: Option<&'a Version>,
 }
 
 impl<'a> CallerChanges<'a> {
@@ -39,9 +42,17 @@ impl<'a> CallerChanges<'a> {
         let is_looked_up = |name: &String| schema.field(name).is_some_and(|field| field.looked_up.is_some());
         let (looked_up, sent): (Vec<_>, Vec<_>) =
             newly_required(&stable.signature, &version.signature).into_iter().partition(is_looked_up);
+        // The callers of the stable version may be those of another service, or of none.
+        let service =
+            |version: &Version| schema.contract(version.ordinal).map(|contract| &contract.signature.inputs);
+        let adapter = schema.adapter(version.ordinal).filter(|_| service(version) == service(stable));
+        let is_stable_bound = schema.adapter(stable.ordinal).is_some_and(|adapter| adapter.binding.is_some());
         let is_respelled = |name: &String| {
             earlier_spelling(&stable.signature, &version.signature, name)
                 .is_some_and(|old| !is_looked_up(&old))
+                || adapter.is_some_and(|adapter| {
+                    if adapter.binding.is_some() { is_stable_bound } else { adapter.provides(name) }
+                })
         };
         let (respelled, sent): (Vec<_>, Vec<_>) = sent.into_iter().partition(is_respelled);
         let keys = schema.fields.iter().filter(|field| field.is_lookup_key && !looked_up.is_empty());
@@ -53,7 +64,22 @@ impl<'a> CallerChanges<'a> {
             looked_up,
             keys,
             reordered: stable.signature.reordered_matrix(&version.signature),
+            service: schema.is_remote(stable).then_some(stable),
         }
+    }
+
+    /// Replaces the advice to change the callers, if they are those of a service. `option` names new inputs.
+    pub(super) fn advice_for_service(&self, option: &str) -> Option<String> {
+        let inputs = |version: &Version| {
+            listed(&Vec::from_iter(
+                version.signature.inputs.iter().map(|input| format!("'{}' {:?}", input.name, input.shape)),
+            ))
+        };
+        Some(format!(
+            "the service takes {}, and the model takes {}; give the model the service's inputs, with `columns` or a model.py around it, or name inputs that are really new in `{option}`",
+            inputs(self.service?),
+            inputs(self.version)
+        ))
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -177,7 +203,8 @@ impl<'a> Plan<'a> {
 
     fn check_names(&self, changes: &[CallerChanges<'_>]) -> Result<(), String> {
         let stable = &self.stable.label;
-        for CallerChanges { version, sent, .. } in changes {
+        for change in changes {
+            let CallerChanges { version, sent, .. } = change;
             let unnamed = sent.iter().filter(|name| !self.new_inputs.contains(name));
             let unnamed: Vec<String> = unnamed.map(|name| format!("'{name}'")).collect();
             if !unnamed.is_empty() {
@@ -185,6 +212,8 @@ impl<'a> Plan<'a> {
                     true => format!("have the callers send them, and add `newInputs: [{}]`", listed(sent)),
                     false => "such a version needs a new rollout that names them".to_owned(),
                 };
+                let advice =
+                    change.advice_for_service("newInputs").filter(|_| self.is_start).unwrap_or(advice);
                 return Err(format!(
                     "version '{}' needs inputs that '{stable}' does not, and the rollout does not name {}; {advice}",
                     version.label,

@@ -275,23 +275,23 @@ pub(super) fn require_successor(
         "version '{}' cannot answer the requests of '{}': {differences}; {advice}, or go from step to step with `starling route set --force`{}",
         candidate.label,
         stable.label,
-        advice_on_classes(stable, candidate)
+        advice_on_outputs(stable, candidate)
     )))
 }
 
 /// Ends a refusal. Empty unless it is about the number of an output's columns.
-pub(super) fn advice_on_classes(old: &Version, new: &Version) -> &'static str {
+pub(super) fn advice_on_outputs(old: &Version, new: &Version) -> &'static str {
     let conflict = conflict_at(NEW_CLASSES_SINCE, old, new);
-    let columns = |version: &Version| {
-        let output =
-            version.signature.outputs.iter().find(|output| Some(&output.name) == conflict.as_ref())?;
-        if let [_, columns] = output.shape[..] { Some(columns) } else { None }
-    };
-    let differs = columns(old).zip(columns(new)).is_some_and(|(old, new)| old != new);
-    if differs {
-        "; if the columns are classes, name them with --classes for each of these outputs, and their number may change"
-    } else {
-        ""
+    let shapes = [old, new].map(|version| {
+        let output = version.signature.outputs.iter().find(|output| Some(&output.name) == conflict.as_ref());
+        output.map_or(&[][..], |output| &output.shape[..])
+    });
+    match shapes {
+        [[_, old], [_, new]] if old != new => {
+            "; if the columns are classes, name them with --classes for each of these outputs, and their number may change"
+        }
+        [[_, 1], [_]] => "; in an entry of the version's `outputs`, `shape: [1]` puts each value in a list",
+        _ => "",
     }
 }
 
@@ -302,10 +302,11 @@ fn require_stand_in(one: &Version, other: &Version, level: FeatureLevel) -> Resu
         return Ok(());
     }
     Err(Status::failed_precondition(format!(
-        "version '{}' cannot answer the requests of '{}': {}",
+        "version '{}' cannot answer the requests of '{}': {}{}",
         other.label,
         one.label,
-        differences(&one.signature, &other.signature)
+        differences(&one.signature, &other.signature),
+        advice_on_outputs(one, other)
     )))
 }
 

@@ -13,7 +13,7 @@ use starling_serving::request_schema::{RequestSchema, inherited_contract};
 use tonic::Status;
 
 use super::super::new_inputs::{self, CallerChanges};
-use super::super::signature_compatibility::advice_on_classes;
+use super::super::signature_compatibility::advice_on_outputs;
 use super::{Caller, commands, invalid, lists, with_findings};
 use crate::servers::Node;
 use crate::servers::errors::propose_status;
@@ -116,15 +116,17 @@ fn check_callers(
             "the model cannot answer the requests of '{}': {}; save it with the same inputs and outputs, or release it under another name{}",
             live.label,
             differences(&live.signature, &new.signature),
-            advice_on_classes(live, new)
+            advice_on_outputs(live, new)
         )));
     }
     let changes = CallerChanges::between(&RequestSchema::of(state, model, None), live, new);
     if changes.sent.iter().any(|name| !named.contains(name)) {
+        let advice = changes.advice_for_service("--new-inputs").unwrap_or_else(|| {
+            format!("have the callers send them, and add `--new-inputs {}`", changes.sent.join(","))
+        });
         return Err(Status::invalid_argument(format!(
-            "the model needs inputs that '{}' does not; have the callers send them, and add `--new-inputs {}`",
-            live.label,
-            changes.sent.join(",")
+            "the model needs inputs that '{}' does not; {advice}",
+            live.label
         )));
     }
     Ok(())
