@@ -164,7 +164,7 @@ class Bodies(unittest.TestCase):
         self.node.apply("Model", "wrapped", {"versions": {"v1": local}})
         canary = {"from": "legacy", "to": "v1", "strategy": {"canary": {"steps": [{"weight": "100%"}]}}}
         done = self.node.apply("Rollout", "unwrap", {"model": "wrapped", **canary})
-        self.assertIn("returns only its outputs", done.stderr + done.stdout)
+        self.assertIn("'v1' writes null if the service leaves out a key of `result[].p`\n", done.stderr + done.stdout)
         eventually("it has the traffic", lambda: self.predict("wrapped", body | {"other": 1})[0] == 400)
         self.service.calls.clear()
         self.assertEqual((self.predict("wrapped", body), self.service.calls), (expected, []))

@@ -9,6 +9,7 @@ use crate::contacts::outbox::CONTACT;
 use crate::inference_log::Capture;
 use crate::inference_log::names::BUILT_IN_TABLES;
 use crate::pass_through::PassThrough;
+use crate::remotes::Remote;
 use crate::resources::Kind;
 use crate::resources::document::spec;
 
@@ -40,6 +41,14 @@ pub fn on_apply(key: &ResourceKey, document: &str, state: &State) -> Option<Stri
 
 /// The warning about a resource that is deleted while others still refer to it.
 pub fn on_delete(key: &ResourceKey, state: &State) -> Option<String> {
+    if key.kind.as_str() == Remote::NAME {
+        let name = key.name.as_str();
+        let version =
+            spec::<Remote>(&state.resources.get(key)?.document)?.version_with_traffic(name, state)?;
+        return Some(format!(
+            "remote {name} still has traffic as version '{version}'; these requests will fail until the route changes"
+        ));
+    }
     if key.kind.as_str() != Contact::NAME {
         return None;
     }

@@ -8,6 +8,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_domain::resources::name_for_version;
 use starling_domain::{FeatureLevel, ModelName, Resource, State};
+use starling_engine::remote::contract::Contract;
 use starling_engine::remote::{RAW_BODIES_SINCE, REMOTES_SINCE};
 
 use super::tensors::ModelAddress;
@@ -93,6 +94,22 @@ impl Remote {
         let name = name_for_version(model, label);
         let document = all_of::<Self>(state).find(|it| it.key.name.as_str() == name);
         document.and_then(|it| spec_of::<Self>(it)).is_some_and(|it| it.format == Format::Json)
+    }
+
+    /// The label of a version that gets requests, and sends them to the document with this name.
+    pub(crate) fn version_with_traffic(&self, name: &str, state: &State) -> Option<String> {
+        let model = state.models.get(&self.model)?;
+        let route = state.routes.get(&self.model)?;
+        let weighted =
+            route.weights.iter().filter(|(_, weight)| weight.get() > 0).map(|(ordinal, _)| *ordinal);
+        let ordinals = weighted.chain(route.rules.iter().map(|rule| rule.version));
+        let version = ordinals.filter_map(|ordinal| model.versions.get(&ordinal)).find(|version| {
+            match Contract::from_version(version) {
+                Some(contract) => contract.remote.as_deref() == Some(name),
+                None => name_for_version(&self.model, version.label.as_str()) == name,
+            }
+        })?;
+        Some(version.label.to_string())
     }
 
     pub(super) fn has_side_effects(&self) -> bool {

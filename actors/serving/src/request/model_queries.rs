@@ -263,6 +263,11 @@ impl Inference {
         self.inner.board.watch_view()
     }
 
+    /// Why recent calls of a model's service from this node did not fit its signature.
+    pub fn underived_reasons(&self, model: &str) -> Vec<String> {
+        self.inner.underived.recent_reasons(model)
+    }
+
     /// Says why a loaded version is not batched and how to change that.
     pub fn batching_notice(&self, model: &str, ordinal: u64) -> Option<String> {
         let table = self.inner.routing.table();

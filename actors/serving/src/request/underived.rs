@@ -55,6 +55,10 @@ impl Underived {
         }
     }
 
+    pub(crate) fn recent_reasons(&self, model: &str) -> Vec<String> {
+        self.recent().into_iter().filter(|field| field.model == model).map(|field| field.why).collect()
+    }
+
     pub(crate) fn recent(&self) -> Vec<UnloggedField> {
         let mut recent = self.recent.lock();
         recent.retain(|_, (_, at)| at.elapsed() < SHOWN_FOR);

@@ -5,6 +5,7 @@ mod automations;
 mod backup;
 mod cluster;
 mod consumers;
+mod cutover;
 mod decisions;
 mod deployer;
 mod drift;

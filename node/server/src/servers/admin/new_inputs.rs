@@ -266,7 +266,7 @@ pub(super) async fn check_deletion(
     }
 }
 
-fn listed(items: &[String]) -> String {
+pub(super) fn listed(items: &[String]) -> String {
     match items.len().saturating_sub(NAMED_MAX) {
         0 => items.join(", "),
         more => format!("{}, and {more} more", items[..NAMED_MAX].join(", ")),

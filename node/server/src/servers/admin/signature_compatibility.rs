@@ -6,7 +6,6 @@ use std::time::Duration;
 use starling_api::embedding_mix;
 use starling_api::signature_diff::differences;
 use starling_api::standing;
-use starling_control::remotes::Remote;
 use starling_domain::VersionRef;
 use starling_domain::models::TrafficLoss;
 use starling_domain::rollouts::RolloutSpec;
@@ -19,9 +18,9 @@ use starling_domain::{Command, FeatureLevel, Model, RolloutCommand, Route, Route
 use starling_serving::request_schema::RequestSchema;
 use tonic::Status;
 
-use super::consumers;
 use super::new_inputs::CallerChanges;
 use super::recent_fields::{self, WINDOW_TEXT};
+use super::{consumers, cutover};
 use crate::servers::node::RunningNode;
 
 const WAY_OUT: &str =
@@ -56,6 +55,10 @@ pub(super) async fn check(
                 }
             }
             let change = live.map(|live| notice(live, &to)).unwrap_or_default();
+            let change = to
+                .iter()
+                .map(|version| cutover::warning(running, &state, known, live?, version))
+                .fold(change, joined);
             // This refuses nothing, so that no rollback is blocked.
             let of_consumers =
                 live.and_then(|live| consumers::find(running, &state, known, live, &to).into_notice());
@@ -66,6 +69,7 @@ pub(super) async fn check(
             let Some((model, route)) = known else { return Ok(String::new()) };
             let Some(live) = live(model, route) else { return Ok(String::new()) };
             let (schema, mut changes) = (RequestSchema::of(&state, model, None), Vec::new());
+            let mut notice = String::new();
             for (index, shadow) in shadows.iter().enumerate() {
                 let Some(version) = model.version(&shadow.version) else { continue };
                 let path = format!("shadows[{index}]");
@@ -74,17 +78,19 @@ pub(super) async fn check(
                 require_outputs(live, &shadow.comparison)
                     .map_err(|status| at(&format!("{path}.comparison.outputs"), &status))?;
                 changes.push(CallerChanges::between(&schema, live, version));
+                notice = joined(notice, cutover::warning(running, &state, model, live, version));
             }
             if changes.iter().all(CallerChanges::is_empty) {
-                return Ok(String::new());
+                return Ok(notice);
             }
             // A shadow harms no caller, so the counts serve only a warning.
             let recent =
                 recent_fields::gather(running, model.name.as_str(), timeout).await.unwrap_or_default();
             let obstacle = changes.iter().find_map(|changes| changes.obstacle(&recent));
-            Ok(obstacle
-                .map(|it| format!("{it}; as a shadow it can be compared only on the other requests"))
-                .unwrap_or_default())
+            Ok(joined(
+                notice,
+                obstacle.map(|it| format!("{it}; as a shadow it can be compared only on the other requests")),
+            ))
         }
         _ => Ok(String::new()),
     }
@@ -131,7 +137,12 @@ async fn require_ready_callers(
 
 /// Adds a warning to the notice of a rollout that changes number types or the columns of a matrix, or would split the
 /// traffic between embedding models.
-pub(super) fn with_rollout_warning(notice: String, state: &State, command: &Command) -> String {
+pub(super) fn with_rollout_warning(
+    notice: String,
+    running: &RunningNode,
+    state: &State,
+    command: &Command,
+) -> String {
     let Command::Rollout(RolloutCommand::Start { spec, .. }) = command else { return notice };
     let signature = |version| Some(&state.models.get(spec.model.as_str())?.version(version)?.signature);
     let pair = signature(&spec.from).zip(spec.candidate().and_then(signature));
@@ -153,7 +164,7 @@ pub(super) fn with_rollout_warning(notice: String, state: &State, command: &Comm
         format!("the matrix '{matrix}' gets other columns or another order; a caller that sends it, and not named columns, must change or gets wrong answers")
     });
     let notice = joined(joined(joined(notice, other_types), other_order), undone_before(state, spec));
-    let notice = joined(notice, leaves_json_service(state, spec));
+    let notice = joined(notice, cutover_warnings(running, state, spec));
     let splits = !matches!(spec.strategy, Strategy::BlueGreen { .. } | Strategy::Shadow { .. });
     let Some(model) = state.models.get(spec.model.as_str()).filter(|_| splits) else { return notice };
     let arms = spec.arms().iter().map(|arm| &arm.version);
@@ -161,16 +172,14 @@ pub(super) fn with_rollout_warning(notice: String, state: &State, command: &Comm
     joined(notice, embedding_mix::warning(named.filter_map(|named| Some(&**model.version(named)?))))
 }
 
-fn leaves_json_service(state: &State, spec: &RolloutSpec<VersionRef>) -> Option<String> {
+fn cutover_warnings(running: &RunningNode, state: &State, spec: &RolloutSpec<VersionRef>) -> Option<String> {
     let model = state.models.get(spec.model.as_str())?;
-    let [stable, candidate] = [model.version(&spec.from)?, model.version(spec.candidate()?)?];
-    let is_json = |it: &Version| Remote::takes_only_bodies(state, model.name.as_str(), it.label.as_str());
-    (is_json(stable) && !is_json(candidate)).then(|| {
-        format!(
-            "'{}' passes on any JSON, but '{}' takes only the model's inputs, and returns only its outputs; the model's `envelope` keeps wrapper keys and nested responses",
-            stable.label, candidate.label
-        )
-    })
+    let stable = model.version(&spec.from)?;
+    let named = spec.candidate().into_iter().chain(spec.arms().iter().map(|arm| &arm.version));
+    let warnings = Vec::from_iter(
+        named.filter_map(|named| cutover::warning(running, state, model, stable, model.version(named)?)),
+    );
+    (!warnings.is_empty()).then(|| warnings.join("; "))
 }
 
 /// Warns of a candidate that was rolled back before. A version that was only left for a newer one was not.

@@ -231,7 +231,7 @@ async fn propose_new_versions(node: &Arc<Node>, caller: &Caller, write: AdminWri
 /// Adds the warnings about new versions. Fails if a consumer of their outputs would certainly read another class.
 fn with_findings(notice: String, running: &RunningNode, state: &State, command: &Command) -> Result<String> {
     Ok(joined(
-        with_rollout_warning(notice, state, command),
+        with_rollout_warning(notice, running, state, command),
         consumers::check_rollout(running, state, command)?,
     ))
 }

@@ -16,14 +16,16 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri, header};
 use hyper::body::Body as HttpBody;
+use serde_json::Value;
 use starling_api::json_rows::{self, Dialect, PARAMETERS_MAX, RowsRequest};
 use starling_api::rest::uploads::Upload;
 use starling_engine::InferError;
 use starling_engine::remote::RawBody;
 use starling_engine::tensor::written_parameters;
 use starling_proto::inference::infer_parameter::ParameterChoice;
-use starling_proto::inference::{InferParameter, ModelInferRequest};
+use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
 use starling_serving::explanations::WANTED;
+use starling_serving::request_schema::RequestSchema;
 use starling_serving::spans::OpenSpan;
 
 use self::answer::RowsAnswer;
@@ -31,6 +33,7 @@ pub(super) use self::path::RowsPath;
 pub(in crate::servers) use self::path::{Verb, split_verb};
 use super::error::RestError;
 use super::infer::{finish, read_body, run_inference};
+use super::response_format::ResponseFormat as _;
 use super::texts::RestCaller;
 use super::{models, wrong_method};
 use crate::servers::entry::Caller;
@@ -79,19 +82,15 @@ where
     let min_epoch = starling_headers::min_epoch(&head.headers)?;
     let dialect = if verb == Verb::Invocations { Dialect::Mlflow } else { Dialect::Predict };
     let schema = inference.schema_for_prediction(&target.model, &target.version, min_epoch).await?;
-    let RowsRequest { request, form, rows, mut kept, as_sent, is_wrapped } =
-        match Upload::of(&head.headers, &body).filter(|_| dialect == Dialect::Predict) {
-            Some(upload) => Box::pin(upload.read(body.clone(), &schema)).await?,
-            None => match schema.has_service {
-                true => json_rows::read_for_service(&body, beside_body(head), &schema, dialect),
-                false => json_rows::read(&body, &schema, dialect),
-            }
-            .map_err(|problem| refusal(problem.into(), &head.headers, &body))?,
-        };
-    // An output of the model wins over a pass-through field of the same name.
-    kept.retain(|field| schema.outputs.iter().all(|output| output.name != field.name));
-    let envelope = schema.envelope.clone().filter(|_| is_wrapped);
-    let contracts = schema.has_contracts().then(|| Arc::clone(&schema));
+    let read = match Upload::of(&head.headers, &body).filter(|_| dialect == Dialect::Predict) {
+        Some(upload) => Box::pin(upload.read(body.clone(), &schema)).await?,
+        None => match schema.has_service {
+            true => json_rows::read_for_service(&body, beside_body(head), &schema, dialect),
+            false => json_rows::read(&body, &schema, dialect),
+        }
+        .map_err(|problem| refusal(problem.into(), &head.headers, &body))?,
+    };
+    let (request, answer) = split(read, &schema, dialect);
     // The model may take long.
     drop((body, schema));
     let mut request =
@@ -100,8 +99,35 @@ where
     if verb == Verb::Explain {
         request.parameters.entry(WANTED.to_owned()).or_insert(InferParameter::TRUE);
     }
-    let answer = RowsAnswer { form, dialect, rows, kept, as_sent, envelope, contracts };
     run_inference(node, request, caller, &head.headers, answer).await
+}
+
+/// The JSON that the caller of a request would get for this response. Plain text becomes a string.
+pub(in crate::servers) fn preview(
+    read: RowsRequest,
+    schema: &Arc<RequestSchema>,
+    response: &ModelInferResponse,
+) -> Option<Value> {
+    let (_, answer) = split(read, schema, Dialect::Predict);
+    let body = answer.encode(response, &[]).ok()?.body;
+    if answer.is_plain_text(response) {
+        return Some(String::from_utf8_lossy(&body).into());
+    }
+    serde_json::from_slice(&body).ok()
+}
+
+/// Separates the request from the facts that its response needs.
+fn split(
+    read: RowsRequest,
+    schema: &Arc<RequestSchema>,
+    dialect: Dialect,
+) -> (ModelInferRequest, RowsAnswer) {
+    let RowsRequest { request, form, rows, mut kept, as_sent, is_wrapped } = read;
+    // An output of the model wins over a pass-through field of the same name.
+    kept.retain(|field| schema.outputs.iter().all(|output| output.name != field.name));
+    let envelope = schema.envelope.clone().filter(|_| is_wrapped);
+    let contracts = schema.has_contracts().then(|| Arc::clone(schema));
+    (request, RowsAnswer { form, dialect, rows, kept, as_sent, envelope, contracts })
 }
 
 fn beside_body(head: &Parts) -> RawBody {

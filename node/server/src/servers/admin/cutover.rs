@@ -1,0 +1,283 @@
+//! Names what the callers of a service would notice of a local version. It calls neither of them, because the service may
+//! have side effects, and the version may not be pushed yet. The contract's blank request goes through the real reader
+//! instead, and blank outputs go through the real writer.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use serde_json::Value;
+use starling_api::json_rows::{self, Dialect};
+use starling_control::inference_log::names::is_match;
+use starling_control::inference_log::redacted_names;
+use starling_control::remotes::Remote;
+use starling_domain::{Model, State, Version};
+use starling_engine::remote::contract::{Contract, OTHER_KEYS, ResponseShape, RowsLayout};
+use starling_proto::inference::ModelInferResponse;
+use starling_proto::inference::model_infer_response::InferOutputTensor;
+use starling_serving::request_schema::{Adapter, Binding, RequestSchema};
+use starling_tensors::{bytes_elements, element_count};
+
+use super::new_inputs::listed;
+use crate::servers::node::RunningNode;
+use crate::servers::rest::rows::preview;
+
+/// Most elements of all blank outputs. A contract has far fewer.
+const ELEMENTS_MAX: usize = 1 << 20;
+/// The blank value of a JSON text. It matches any list or object.
+const ANY_JSON: &str = r#"["*"]"#;
+
+/// `None` if callers would notice nothing, or the live version neither is nor replaces a service.
+pub(super) fn warning(
+    running: &RunningNode,
+    state: &State,
+    model: &Model,
+    live: &Version,
+    candidate: &Version,
+) -> Option<String> {
+    let schema = RequestSchema::of(state, model, None);
+    if live.ordinal == candidate.ordinal || schema.is_remote(candidate) {
+        return None;
+    }
+    let mut warnings = Vec::new();
+    match schema.contract(live.ordinal) {
+        Some(contract) => {
+            let mut found = differences(state, model, contract, candidate);
+            if contract.is_inherited() {
+                // Callers are used to these.
+                let known = differences(state, model, contract, live);
+                found.retain(|difference| !known.contains(difference));
+            }
+            if !found.is_empty() {
+                warnings.push(format!("unlike the service, '{}' {}", candidate.label, listed(&found)));
+                if candidate.contract.is_none() {
+                    warnings.push(format!("a version answers in the service's shape if it has all its outputs, and is pushed under a new label while '{}' has the traffic", live.label));
+                }
+            }
+        }
+        None if Remote::takes_only_bodies(state, model.name.as_str(), live.label.as_str()) => {
+            warnings.push(format!("'{}' passes on any JSON, but '{}' takes only the model's inputs, and returns only its outputs; to keep the service's shape, push both under new labels, the local one once the service has the traffic", live.label, candidate.label));
+        }
+        None => {}
+    }
+    if schema.is_remote(live) {
+        let reasons = running.inference.underived_reasons(model.name.as_str());
+        warnings.extend(reasons.iter().map(|reason| format!("'{}': {reason}", live.label)));
+    }
+    (!warnings.is_empty()).then(|| warnings.join("; "))
+}
+
+/// Each difference is a phrase whose subject is the version.
+fn differences(state: &State, model: &Model, contract: &Contract, version: &Version) -> Vec<String> {
+    let schema = Arc::new(RequestSchema::of(state, model, Some(version.ordinal)));
+    let redacted = redacted_names(state, model.name.as_str());
+    let mut found = schema
+        .adapter(version.ordinal)
+        .map(|adapter| adapted_inputs(adapter, version, &redacted))
+        .unwrap_or_default();
+    let read = |body: &Value| json_rows::read(body.to_string().as_bytes(), &schema, Dialect::Predict);
+    let mut request = contract.request.clone();
+    let mut paths = BTreeSet::new();
+    remove_other_keys(&mut request, "", &mut paths);
+    if read(&contract.request).is_err() {
+        found.extend(
+            paths
+                .iter()
+                .map(|path| format!("refuses the keys in {} that are no inputs", named(path, "the request"))),
+        );
+    }
+    let read = match read(&request) {
+        Ok(read) => read,
+        Err(error) => {
+            found.push(format!("refuses requests like the sample ({})", String::from(error)));
+            return found;
+        }
+    };
+    if !schema.has_lookups() && schema.fitted(&read.request, version).is_none() {
+        found.push("needs inputs that the sample does not have".to_owned());
+    }
+    let Some(shape) = &contract.response else {
+        // Starling writes both responses, so only their outputs can differ.
+        found.extend(
+            contract.missing_outputs(&version.signature).iter().map(|name| format!("lacks `{name}`")),
+        );
+        let added = version
+            .signature
+            .outputs
+            .iter()
+            .filter(|output| contract.signature.outputs.iter().all(|known| known.name != output.name));
+        found.extend(added.map(|output| format!("adds `{}`", output.name)));
+        return found;
+    };
+    match blank_response(contract, shape, version, read.rows)
+        .and_then(|response| preview(read, &schema, &response))
+    {
+        Some(written) => compare(&[&shape.blank], &written, "", &mut found),
+        None => found.push("has outputs that do not fit the rows of the response".to_owned()),
+    }
+    if let Some((envelope, layout)) = schema.envelope.as_ref().zip(shape.layout.as_ref()) {
+        // The sample cannot show whether the keys of a nested object vary, and an envelope keeps their nulls.
+        let wrapper = envelope.response.as_deref().unwrap_or_default();
+        let rows = if layout.rows == RowsLayout::List { format!("{wrapper}[]") } else { wrapper.to_owned() };
+        let outermost = layout.objects.iter().filter(|path| !path.contains('.'));
+        let paths = Vec::from_iter(outermost.map(|path| format!("`{}`", child(&rows, path))));
+        if !paths.is_empty() {
+            found.push(format!("writes null if the service leaves out a key of {}", listed(&paths)));
+        }
+    }
+    found
+}
+
+fn adapted_inputs(adapter: &Adapter, version: &Version, redacted: &[String]) -> Vec<String> {
+    let mut found = Vec::new();
+    if let Some(Binding { service_name, input }) = &adapter.binding {
+        let names = version
+            .signature
+            .matrix
+            .as_ref()
+            .map_or_else(|| std::slice::from_ref(&input.name), |matrix| &matrix.columns[..]);
+        if names.iter().any(|name| name != service_name) {
+            found.push(format!("takes `{service_name}` as `{}`", listed(names)));
+        }
+        if is_match(redacted, service_name)
+            && !version.signature.inputs.iter().all(|input| is_match(redacted, &input.name))
+        {
+            found.push(format!("logs `{service_name}` under a name that `drop` and `hash` do not cover"));
+        }
+    }
+    if !adapter.filled.is_empty() {
+        let names = Vec::from_iter(adapter.filled.iter().map(|input| input.name.clone()));
+        found.push(format!("gets missing values if a request leaves out `{}`", listed(&names)));
+    }
+    found
+}
+
+/// Adds the paths of the objects that had such keys.
+fn remove_other_keys(value: &mut Value, path: &str, paths: &mut BTreeSet<String>) {
+    match value {
+        Value::Array(elements) => {
+            elements.iter_mut().for_each(|element| remove_other_keys(element, path, paths))
+        }
+        Value::Object(fields) => {
+            paths.extend(fields.remove(OTHER_KEYS).map(|_| path.to_owned()));
+            fields.iter_mut().for_each(|(key, inner)| remove_other_keys(inner, &child(path, key), paths));
+        }
+        _ => {}
+    }
+}
+
+/// An axis of any length gets that of the service's output. `None` if the outputs are too large.
+fn blank_response(
+    contract: &Contract,
+    service: &ResponseShape,
+    version: &Version,
+    rows: usize,
+) -> Option<ModelInferResponse> {
+    let mut response =
+        ModelInferResponse { model_version: version.ordinal.to_string(), ..Default::default() };
+    let mut budget = ELEMENTS_MAX;
+    for output in &version.signature.outputs {
+        let known = contract.signature.outputs.iter().find(|known| known.name == output.name);
+        let length = |(axis, length): (usize, &i64)| match (axis, *length) {
+            (0, -1) => rows as i64,
+            (_, -1) => known.and_then(|known| known.shape.get(axis).copied()).unwrap_or(1),
+            (_, length) => length,
+        };
+        let shape = Vec::from_iter(output.shape.iter().enumerate().map(length));
+        let count = element_count(&shape)?;
+        budget = budget.checked_sub(count)?;
+        let element = match output.data_type.element_bytes() {
+            Some(size) => vec![0; size],
+            None if service.json_outputs.contains(&output.name) => bytes_elements::single(ANY_JSON),
+            None => bytes_elements::single(""),
+        };
+        response.raw_output_contents.push(element.repeat(count).into());
+        let datatype = output.data_type.name().to_owned();
+        response.outputs.push(InferOutputTensor {
+            name: output.name.clone(),
+            datatype,
+            shape,
+            ..Default::default()
+        });
+    }
+    Some(response)
+}
+
+/// `expected` has the service's values at this path, from all elements of the lists around it.
+fn compare(expected: &[&Value], written: &Value, path: &str, found: &mut Vec<String>) {
+    let name = named(path, "the response");
+    let expected = Vec::from_iter(expected.iter().copied().filter(|value| !value.is_null()));
+    if expected.is_empty() {
+        if written.is_string() {
+            found.push(format!("can only return a string for {name} (null for the sample)"));
+        }
+        return;
+    }
+    if written[0] == OTHER_KEYS {
+        if let Some(other) = expected.iter().find(|value| value.is_number() || value.is_boolean()) {
+            found.push(format!("returns a string instead of {} for {name}", kind(other)));
+        }
+        return;
+    }
+    if let Some(other) = expected.iter().find(|value| kind(value) != kind(written)) {
+        found.push(format!("returns {} instead of {} for {name}", kind(written), kind(other)));
+        return;
+    }
+    match written {
+        Value::Array(elements) => {
+            let lists = Vec::from_iter(expected.iter().filter_map(|value| value.as_array()));
+            if let Some(other) = lists.iter().find(|list| list.len() != elements.len()) {
+                found.push(format!(
+                    "returns {} instead of {} entries for {name}",
+                    elements.len(),
+                    other.len()
+                ));
+            } else if let Some(first) = elements.first() {
+                compare(&Vec::from_iter(lists.into_iter().flatten()), first, &format!("{path}[]"), found);
+            }
+        }
+        Value::Object(fields) => {
+            let keys = BTreeSet::from_iter(
+                expected.iter().filter_map(|value| value.as_object()).flat_map(|object| object.keys()),
+            );
+            for &key in &keys {
+                let values = Vec::from_iter(expected.iter().filter_map(|value| value.get(key)));
+                match fields.get(key) {
+                    Some(inner) => compare(&values, inner, &child(path, key), found),
+                    None if key == OTHER_KEYS => {
+                        found.push(match keys.iter().find(|key| key.as_str() != OTHER_KEYS) {
+                            Some(sibling) => format!("lacks the keys beside `{}`", child(path, sibling)),
+                            None => format!("lacks the keys of {name}"),
+                        })
+                    }
+                    None => found.push(format!("lacks `{}`", child(path, key))),
+                }
+            }
+            found.extend(
+                fields
+                    .keys()
+                    .filter(|key| !keys.contains(key))
+                    .map(|key| format!("adds `{}`", child(path, key))),
+            );
+        }
+        _ => {}
+    }
+}
+
+fn child(path: &str, key: &str) -> String {
+    if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") }
+}
+
+fn named(path: &str, root: &str) -> String {
+    if path.is_empty() { root.to_owned() } else { format!("`{path}`") }
+}
+
+fn kind(value: &Value) -> &'static str {
+    match value {
+        Value::Null => "null",
+        Value::Bool(_) => "a boolean",
+        Value::Number(_) => "a number",
+        Value::String(_) => "a string",
+        Value::Array(_) => "a list",
+        Value::Object(_) => "an object",
+    }
+}
