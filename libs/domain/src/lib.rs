@@ -85,6 +85,11 @@ impl Command {
                 models::NAMED_COLUMNS_SINCE
             }
             Self::Model(ModelCommand::RegisterVersion { settings, .. }) => settings.feature_level(),
+            Self::Route(RouteCommand::Configure { shadows: Some(shadows), .. })
+                if shadows.iter().any(|shadow| shadow.comparison.ignores_outputs()) =>
+            {
+                routes::shadows::IGNORED_OUTPUTS_SINCE
+            }
             Self::Route(RouteCommand::Configure { .. }) => FeatureLevel::new(3),
             Self::Route(RouteCommand::Declare { .. }) => routes::declared::DECLARED_ROUTES_SINCE,
             Self::Route(RouteCommand::Fence(_)) => FeatureLevel::new(6),

@@ -122,6 +122,7 @@ fn agreement(path: &str, wire: Option<&AgreementWire>) -> Result<Agreement, Stat
     match wire.and_then(|wire| wire.kind.as_ref()) {
         Some(Kind::Exact(_)) => Ok(Agreement::Exact),
         Some(Kind::TopOne(_)) => Ok(Agreement::TopOne),
+        Some(Kind::Ignore(_)) => Ok(Agreement::Ignore),
         Some(Kind::Tolerance(tolerance)) => Ok(Agreement::Tolerance {
             absolute_nano: tolerance.absolute_nano,
             relative_nano: tolerance.relative_nano,
@@ -129,7 +130,7 @@ fn agreement(path: &str, wire: Option<&AgreementWire>) -> Result<Agreement, Stat
         Some(Kind::Distance(distance)) => {
             Ok(Agreement::Distance { max: portion(&format!("{path}.distance.max_ppm"), distance.max_ppm)? })
         }
-        None => Err(wrong(path, "is none of `exact`, `top_one`, `tolerance` and `distance`")),
+        None => Err(wrong(path, "is none of `exact`, `top_one`, `tolerance`, `distance` and `ignore`")),
     }
 }
 

@@ -8,8 +8,9 @@ use starling_proto::admin::agreement::Kind;
 use starling_proto::admin::request_condition::{Attribute as AttributeWire, Test as TestWire};
 use starling_proto::admin::{
     Agreement as AgreementWire, AnswerComparison, AwaitedNode, DistanceAgreement, ExactAgreement,
-    OutputAgreement, RequestCondition, Route as RouteWire, RouteFence, RouteRule, RouteShadow, TextList,
-    ToleranceAgreement, TopOneAgreement, WeightedVersion, WhenCutOff as WhenCutOffWire,
+    IgnoreAgreement, OutputAgreement, RequestCondition, Route as RouteWire, RouteFence, RouteRule,
+    RouteShadow, TextList, ToleranceAgreement, TopOneAgreement, WeightedVersion,
+    WhenCutOff as WhenCutOffWire,
 };
 
 /// Converts a route without its traffic. Versions are named by their labels.
@@ -80,6 +81,7 @@ pub fn comparison(comparison: &Comparison) -> AnswerComparison {
 fn agreement(agreement: Agreement) -> AgreementWire {
     let kind = match agreement {
         Agreement::Exact => Kind::Exact(ExactAgreement {}),
+        Agreement::Ignore => Kind::Ignore(IgnoreAgreement {}),
         Agreement::TopOne => Kind::TopOne(TopOneAgreement {}),
         Agreement::Tolerance { absolute_nano, relative_nano } => {
             Kind::Tolerance(ToleranceAgreement { absolute_nano, relative_nano })

@@ -104,6 +104,7 @@ fn agreement(agreement: &Agreement) -> String {
     match &agreement.kind {
         Some(Kind::Exact(_)) => "exact".to_owned(),
         Some(Kind::TopOne(_)) => "topOne".to_owned(),
+        Some(Kind::Ignore(_)) => "ignore".to_owned(),
         Some(Kind::Tolerance(tolerance)) => {
             let number = |nano: u64| nano as f64 / 1e9;
             let (absolute, relative) = (number(tolerance.absolute_nano), number(tolerance.relative_nano));

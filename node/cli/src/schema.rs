@@ -64,7 +64,7 @@ mod tests {
         assert_eq!(plan["properties"]["model"]["description"], "The model whose traffic is shifted.");
         assert_eq!(plan["properties"]["onFailure"]["enum"], json!(["rollback", "hold", null]));
         let comparison = all["$defs"]["AgreementForm"]["oneOf"].as_array().unwrap();
-        assert_eq!(comparison[4], json!({ "enum": ["exact", "topOne", "tolerance", "distance"] }));
+        assert_eq!(comparison[5], json!({ "enum": ["exact", "topOne", "tolerance", "distance", "ignore"] }));
         assert_eq!(comparison[0]["properties"]["exact"]["type"], json!(["object", "null"]));
     }
 

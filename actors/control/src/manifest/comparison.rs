@@ -46,6 +46,8 @@ pub enum AgreementForm {
         /// Largest total variation distance. Default: 1%.
         max: Option<Portion>,
     },
+    /// The output is not compared, as for a timestamp.
+    Ignore {},
 }
 
 /// Converts a comparison, which may be absent.
@@ -64,6 +66,7 @@ impl From<AgreementForm> for Agreement {
         match form {
             AgreementForm::Exact {} => Self::Exact,
             AgreementForm::TopOne {} => Self::TopOne,
+            AgreementForm::Ignore {} => Self::Ignore,
             AgreementForm::Tolerance { absolute, relative } => Self::Tolerance {
                 absolute_nano: absolute.map_or(1_000, |nano| nano.0),
                 relative_nano: relative.map_or(1_000_000, |nano| nano.0),
@@ -114,7 +117,7 @@ mod tests {
     fn mistakes_are_named_with_their_path() {
         assert_eq!(
             read(json!("exct")).unwrap_err(),
-            "comparison: 'exct' is not known; known are exact, topOne, tolerance, distance; did you mean 'exact'?"
+            "comparison: 'exct' is not known; known are exact, topOne, tolerance, distance, ignore; did you mean 'exact'?"
         );
         assert_eq!(
             read(json!({ "tolerance": { "absolut": 1 } })).unwrap_err(),
@@ -122,7 +125,7 @@ mod tests {
         );
         assert_eq!(
             read(json!({ "outputs": { "y": 5 } })).unwrap_err(),
-            "comparison.outputs.y: is 5 and must be one of exact, topOne, tolerance, distance"
+            "comparison.outputs.y: is 5 and must be one of exact, topOne, tolerance, distance, ignore"
         );
     }
 }

@@ -14,14 +14,20 @@
 //! * *distance*: rows along the last axis are distributions, and half of the sum of the differences (the
 //!   total variation distance) is at most the allowed one. A row with a negative number or NaN, or with a sum
 //!   other than 1, agrees with nothing. Values that are not floating-point numbers must be equal.
+//! * *ignore*: the output gets no verdict.
+//!
+//! Except under *exact*, two strings that are JSON lists or objects are compared as values, with the rule's tolerance for
+//! their numbers.
 
 use std::ops::Range;
 
+use serde_json::Value;
 use starling_domain::models::DataType;
 use starling_domain::routes::shadows::{Agreement, Comparison};
 use starling_engine::message_tensors::{MessageTensor, outputs};
 use starling_proto::inference::ModelInferResponse;
 use starling_tensors::elements::{Elements, float, integer, show};
+use starling_tensors::python_json;
 
 /// Allowed error in the sum of a distribution. Half-precision numbers are this inexact.
 const SUM_TOLERANCE: f64 = 0.01;
@@ -74,8 +80,8 @@ pub enum OutputMismatch {
     },
 }
 
-/// Returns one verdict for each output of either answer, sorted by name. The answers agree if every output
-/// does.
+/// Returns one verdict for each output of either answer that is not ignored, sorted by name. The answers agree if
+/// every output does.
 pub fn compare(
     live: &ModelInferResponse,
     shadow: &ModelInferResponse,
@@ -84,7 +90,7 @@ pub fn compare(
     let (live, mut shadow) = (outputs(live), outputs(shadow));
     let mut verdicts = Vec::with_capacity(live.len());
     for (name, live) in &live {
-        let rule = rule_for(comparison, name);
+        let rule = comparison.rule_for(name);
         let difference = match shadow.remove(name) {
             Some(shadow) => difference(live, &shadow, rule),
             None => Some(OutputMismatch::Missing),
@@ -94,6 +100,7 @@ pub fn compare(
     for name in shadow.into_keys() {
         verdicts.push(OutputVerdict { output: name.to_owned(), difference: Some(OutputMismatch::Extra) });
     }
+    verdicts.retain(|verdict| comparison.rule_for(&verdict.output) != Agreement::Ignore);
     verdicts.sort_by(|left, right| left.output.cmp(&right.output));
     verdicts
 }
@@ -107,9 +114,37 @@ impl OutputMismatch {
     }
 }
 
-fn rule_for(comparison: &Comparison, output: &str) -> Agreement {
-    let own = comparison.outputs.iter().find(|(name, _)| name == output);
-    own.map_or(comparison.others, |(_, agreement)| *agreement)
+fn strings_agree(live: &[u8], shadow: &[u8], absolute: f64, relative: f64) -> bool {
+    let parse = |text: &[u8]| match text.trim_ascii_start().first() {
+        Some(b'[' | b'{') => python_json::from_slice::<Value>(text).ok(),
+        _ => None,
+    };
+    live == shadow
+        || parse(live)
+            .zip(parse(shadow))
+            .is_some_and(|(live, shadow)| values_agree(&live, &shadow, absolute, relative))
+}
+
+fn values_agree(live: &Value, shadow: &Value, absolute: f64, relative: f64) -> bool {
+    let agree = |live: &Value, shadow: &Value| values_agree(live, shadow, absolute, relative);
+    match (live, shadow) {
+        (Value::Array(live), Value::Array(shadow)) => {
+            live.len() == shadow.len() && live.iter().zip(shadow).all(|(live, shadow)| agree(live, shadow))
+        }
+        (Value::Object(fields), Value::Object(others)) if python_json::marked_value(live).is_none() => {
+            fields.len() == others.len()
+                && fields.iter().all(|(key, live)| others.get(key).is_some_and(|shadow| agree(live, shadow)))
+        }
+        (Value::Number(live), Value::Number(shadow)) => {
+            let float = |number: &serde_json::Number| number.as_f64().unwrap_or(f64::NAN);
+            let error = match live.as_i128().zip(shadow.as_i128()) {
+                Some((live, shadow)) => (live - shadow) as f64,
+                None => float(live) - float(shadow),
+            };
+            error.abs() <= absolute.max(relative * float(live).abs())
+        }
+        _ => live == shadow,
+    }
 }
 
 fn difference(
@@ -138,6 +173,7 @@ fn difference(
     let pair = Pair { data_type, live: live_elements, shadow: shadow_elements };
     let (rank, row) = (live.shape.len(), row_length(live.shape));
     match rule {
+        Agreement::Ignore => None,
         // Equal bytes agree under every rule, unless they contain a NaN or a row that is not a distribution.
         Agreement::Exact if live_raw == shadow_raw => None,
         Agreement::Exact => pair.first_unequal(),
@@ -204,6 +240,7 @@ impl Pair<'_> {
                 // Relative to an infinity, every number would be close.
                 (_, Some(live), Some(shadow)) if live.is_finite() => ((live - shadow).abs(), live.abs()),
                 (_, Some(_), Some(_)) => return false,
+                _ if of == DataType::Bytes => return strings_agree(live, shadow, absolute, relative),
                 _ => return live == shadow,
             };
             error <= absolute.max(relative * scale)
@@ -215,6 +252,7 @@ impl Pair<'_> {
         let of = self.data_type;
         self.first("another value", |live, shadow| match (float(of, live), float(of, shadow)) {
             (Some(live), Some(shadow)) => live == shadow,
+            _ if of == DataType::Bytes => strings_agree(live, shadow, 0.0, 0.0),
             _ => live == shadow,
         })
     }

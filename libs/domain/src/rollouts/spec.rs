@@ -7,7 +7,7 @@ use std::str::FromStr;
 use serde::Serialize;
 
 use super::super::routes::rules::Condition;
-use super::super::routes::shadows::Comparison;
+use super::super::routes::shadows::{Comparison, IGNORED_OUTPUTS_SINCE};
 use super::super::{ArmName, FeatureLevel, MetricName, ModelName, Ordinal, PartsPerMillion};
 use super::SECOND_FORM_SINCE;
 use super::quality::GateMetric;
@@ -519,6 +519,12 @@ impl<V> RolloutSpec<V> {
 
     /// Feature level from which every member can read the plan.
     pub fn feature_level(&self) -> FeatureLevel {
+        if let Strategy::BlueGreen { validate: Some(validation), .. } | Strategy::Shadow { validation, .. } =
+            &self.strategy
+            && validation.comparison.ignores_outputs()
+        {
+            return IGNORED_OUTPUTS_SINCE;
+        }
         if self.guardrails().iter().any(|guardrail| guardrail.reward.missing.is_some()) {
             return super::EVENT_GUARDRAILS_SINCE;
         }

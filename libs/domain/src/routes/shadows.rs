@@ -2,10 +2,12 @@
 
 use serde::Serialize;
 
-use super::super::{Ordinal, PartsPerMillion};
+use super::super::{FeatureLevel, Ordinal, PartsPerMillion};
 use super::rules::Condition;
 use crate::codec::{Decode, Encode};
 
+/// Feature level from which a comparison can have [`Agreement::Ignore`].
+pub const IGNORED_OUTPUTS_SINCE: FeatureLevel = FeatureLevel::new(19);
 pub const SHADOWS_MAX: usize = 8;
 /// Most outputs for which a shadow has a comparison of their own.
 pub const COMPARED_OUTPUTS_MAX: usize = 64;
@@ -30,6 +32,8 @@ pub enum Agreement {
         /// Largest accepted distance.
         max: PartsPerMillion,
     },
+    /// The output is not compared, and either version may be without it.
+    Ignore,
 }
 
 /// Comparison of two answers. They agree if every output agrees.
@@ -39,6 +43,17 @@ pub struct Comparison {
     pub outputs: Vec<(String, Agreement)>,
     /// Comparison for all other outputs.
     pub others: Agreement,
+}
+
+impl Comparison {
+    pub fn rule_for(&self, output: &str) -> Agreement {
+        let own = self.outputs.iter().find(|(name, _)| name == output);
+        own.map_or(self.others, |(_, agreement)| *agreement)
+    }
+
+    pub(crate) fn ignores_outputs(&self) -> bool {
+        self.others == Agreement::Ignore || self.outputs.iter().any(|(_, rule)| *rule == Agreement::Ignore)
+    }
 }
 
 /// A version that gets copies of requests.

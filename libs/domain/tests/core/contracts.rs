@@ -1,9 +1,10 @@
-//! From feature level 19 on, a version stores the contract of a service.
+//! From feature level 19 on, a version stores the contract of a service, and a comparison can ignore outputs.
 
 use starling_domain::models::CONTRACT_BYTES_MAX;
-use starling_domain::{Command, Event, ModelCommand, ModelEvent, Ordinal, Rejection, State};
+use starling_domain::routes::shadows::{Agreement, Comparison, Shadow};
+use starling_domain::{Command, Event, ModelCommand, ModelEvent, Ordinal, Rejection, RouteCommand, State};
 
-use crate::log::{Log, join, model, raise, register};
+use crate::log::{Log, join, model, ppm, raise, register};
 
 const CONTRACT: &str = r#"{"request":{"x":0.0}}"#;
 
@@ -17,7 +18,10 @@ fn register_with(text: &str) -> Command {
 }
 
 pub fn commands() -> Vec<(String, Command)> {
-    vec![("command-0301-v6".to_owned(), register_with(CONTRACT))]
+    vec![
+        ("command-0301-v6".to_owned(), register_with(CONTRACT)),
+        ("command-0402-v1-ignore".to_owned(), ignoring_shadow()),
+    ]
 }
 
 pub fn events() -> Vec<(String, Event)> {
@@ -59,4 +63,21 @@ fn a_contract_needs_feature_level_19_and_is_bounded() {
     assert!(matches!(log_at(18).refuse(register_with(CONTRACT)), Rejection::FeatureNotEnabled { .. }));
     let long = "x".repeat(CONTRACT_BYTES_MAX + 1);
     assert!(matches!(log_at(19).refuse(register_with(&long)), Rejection::LimitReached { .. }));
+}
+
+fn ignoring_shadow() -> Command {
+    let comparison =
+        Comparison { outputs: vec![("time".to_owned(), Agreement::Ignore)], others: Agreement::Exact };
+    let shadow = Shadow { version: "v1".parse().unwrap(), portion: ppm(1), when: Vec::new(), comparison };
+    Command::Route(RouteCommand::Configure {
+        model: model("digits"),
+        rules: None,
+        shadows: Some(vec![shadow]),
+        expected_epoch: None,
+    })
+}
+
+#[test]
+fn ignoring_an_output_needs_feature_level_19() {
+    assert!(matches!(log_at(18).refuse(ignoring_shadow()), Rejection::FeatureNotEnabled { .. }));
 }

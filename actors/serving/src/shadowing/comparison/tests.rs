@@ -340,3 +340,36 @@ proptest! {
         prop_assert_eq!(compare(&left, &right, &others(rule)), compare(&left, &left, &others(rule)));
     }
 }
+
+#[test]
+fn an_ignored_output_gets_no_verdict_even_if_one_version_lacks_it() {
+    let live = answer(&[("y", "INT64", &[1], int64(&[1])), ("time", "INT64", &[1], int64(&[2]))]);
+    let shadow = answer(&[("y", "INT64", &[1], int64(&[1])), ("id", "INT64", &[1], int64(&[3]))]);
+    let comparison =
+        Comparison { outputs: vec![("y".to_owned(), Agreement::Exact)], others: Agreement::Ignore };
+    assert_eq!(
+        compare(&live, &shadow, &comparison),
+        [OutputVerdict { output: "y".to_owned(), difference: None }]
+    );
+}
+
+#[test]
+fn json_lists_and_objects_are_compared_by_value() {
+    for (live, shadow, rule, agrees) in [
+        (r#"{"a":1,"b":[]}"#, r#"{"b": [], "a": 1.0}"#, Agreement::TopOne, true),
+        ("[1]", "[ 1]", Agreement::Exact, false),
+        ("[0.5]", "[0.51]", Agreement::TopOne, false),
+        ("[0.5]", "[0.51]", tolerance(0.1, 0.0), true),
+        ("[0.5]", "[0.5,0.5]", tolerance(0.1, 0.0), false),
+        ("{}", r#"{"a":null}"#, tolerance(0.1, 0.0), false),
+        ("0.5", "0.51", tolerance(0.1, 0.0), false),
+        ("[9007199254740993]", "[9007199254740992]", Agreement::TopOne, false),
+    ] {
+        let raw = |text: &str| starling_tensors::bytes_elements::single(text);
+        assert_eq!(
+            difference_of("BYTES", &[1], raw(live), raw(shadow), rule).is_none(),
+            agrees,
+            "{live} {shadow}"
+        );
+    }
+}

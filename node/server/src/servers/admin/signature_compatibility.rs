@@ -13,7 +13,7 @@ use starling_domain::rollouts::spec::Strategy;
 use starling_domain::rollouts::{
     NEW_CLASSES_SINCE, NEW_INPUTS_SINCE, conflict_at, first_conflict, first_difference, with_open_classes,
 };
-use starling_domain::routes::shadows::Comparison;
+use starling_domain::routes::shadows::{Agreement, Comparison};
 use starling_domain::{Command, FeatureLevel, Model, RolloutCommand, Route, RouteCommand, State, Version};
 use starling_serving::request_schema::RequestSchema;
 use tonic::Status;
@@ -75,7 +75,7 @@ pub(super) async fn check(
                 let path = format!("shadows[{index}]");
                 require_stand_in(live, version, level)
                     .map_err(|status| at(&format!("{path}.version"), &status))?;
-                require_outputs(live, &shadow.comparison)
+                require_outputs(live, Some(&**version), &shadow.comparison)
                     .map_err(|status| at(&format!("{path}.comparison.outputs"), &status))?;
                 changes.push(CallerChanges::between(&schema, live, version));
                 notice = joined(notice, cutover::warning(running, &state, model, live, version));
@@ -244,10 +244,26 @@ fn notice(live: &Version, versions: &[&Version]) -> String {
     format!("'{}' takes or gives something else than '{}': {differences}", other.label, live.label)
 }
 
-/// Refuses a comparison of an output that the version does not have.
-pub(super) fn require_outputs(version: &Version, comparison: &Comparison) -> Result<(), Status> {
+/// Refuses a comparison of an output that the version does not have, or of none at all. An ignored output may also be
+/// one of the `candidate`.
+pub(super) fn require_outputs(
+    version: &Version,
+    candidate: Option<&Version>,
+    comparison: &Comparison,
+) -> Result<(), Status> {
     let outputs: Vec<&str> = version.signature.outputs.iter().map(|output| output.name.as_str()).collect();
-    match comparison.outputs.iter().find(|(name, _)| !outputs.contains(&name.as_str())) {
+    let is_ignored = |name: &str| comparison.rule_for(name) == Agreement::Ignore;
+    let is_of_candidate = |name: &str| {
+        candidate.is_some_and(|it| it.signature.outputs.iter().any(|output| output.name == name))
+    };
+    let is_known = |name: &str| outputs.contains(&name) || is_ignored(name) && is_of_candidate(name);
+    match comparison.outputs.iter().find(|(name, _)| !is_known(name)) {
+        None if !outputs.is_empty() && outputs.iter().all(|name| is_ignored(name)) => {
+            Err(Status::invalid_argument(format!(
+                "every output is ignored, so any version would agree; compare at least one of {}",
+                outputs.join(", ")
+            )))
+        }
         None => Ok(()),
         Some((name, _)) => Err(Status::invalid_argument(format!(
             "version '{}' has no output '{name}'; it has {}",

@@ -44,7 +44,8 @@ pub(super) fn check(state: &State, name: &RolloutName, spec: &RolloutSpec<Versio
     };
     if let (Some((path, validation)), Some(stable)) = (validation, stable) {
         let path = format!("spec.strategy.{path}.comparison.outputs");
-        require_outputs(stable, &validation.comparison).map_err(|status| at(&path, &status))?;
+        let candidate = spec.candidate().and_then(|named| model.version(named)).map(|version| &**version);
+        require_outputs(stable, candidate, &validation.comparison).map_err(|status| at(&path, &status))?;
     }
     let current = state.cluster.feature_level;
     if current < RESOURCES_SINCE
