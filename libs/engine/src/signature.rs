@@ -77,8 +77,11 @@ pub(crate) fn read(
     if session.is_fully_declared() {
         let signature = session.declared().clone();
         golden::try_on(runtime, &mut session, &signature, path)?;
-        let of_service = session.remote().and_then(|_| session.warnings().first().cloned());
-        let notice = unused_settings::notice(settings, signature.batchable).or(of_service);
+        let mut notices = Vec::from_iter(unused_settings::notice(settings, signature.batchable));
+        if session.remote().is_some() {
+            notices.extend_from_slice(session.warnings());
+        }
+        let notice = (!notices.is_empty()).then(|| notices.join("; "));
         return Ok((
             Inspection {
                 notice,

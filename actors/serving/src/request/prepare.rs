@@ -72,6 +72,13 @@ impl InferenceInner {
         }
         self.add_features(&mut prepared, request, context, routed)?;
         prepared.facts.body.clone_from(&context.as_sent.body);
+        if prepared.facts.body.is_some() && routed.model.schema.is_remote(&routed.version.version) {
+            self.underived.note_fractions(
+                routed.model.model.name.as_str(),
+                request,
+                &routed.version.version.signature,
+            );
+        }
         if let Some(body) = prepared.facts.body.as_mut().filter(|_| prepared.explanation.is_some()) {
             body.set_form(BodyForm::None);
         }

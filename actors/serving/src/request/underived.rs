@@ -6,7 +6,10 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use prometheus::{IntCounterVec, Registry};
+use starling_domain::Signature;
+use starling_proto::inference::ModelInferRequest;
 use starling_proto::peer::node_report::UnloggedField;
+use starling_tensors::missing::FRACTION_PARAMETER;
 
 use crate::register_metrics::RegisterMetrics;
 
@@ -15,6 +18,8 @@ const SHOWN_FOR: Duration = Duration::from_mins(10);
 const SHOWN_MAX: usize = 64;
 const REQUEST: &str = "request";
 const RESPONSE: &str = "response";
+/// The metric has no such side, because no value is lost.
+const FRACTION: &str = "fraction";
 
 type ModelSide = (String, &'static str);
 
@@ -47,8 +52,26 @@ impl Underived {
         });
     }
 
+    /// Remembers an integer input of a service for which the request has a fraction.
+    pub(super) fn note_fractions(&self, model: &str, request: &ModelInferRequest, service: &Signature) {
+        let is_integer =
+            |name: &str| service.inputs.iter().any(|input| input.name == name && !input.data_type.is_float());
+        let found = request
+            .inputs
+            .iter()
+            .find(|input| input.parameters.contains_key(FRACTION_PARAMETER) && is_integer(&input.name));
+        let Some(input) = found else { return };
+        self.remember(model, FRACTION, || {
+format!("requests to its service have fractions in the integer input '{}', so the log has them in a second field; push the version with a number like 750.0 in the sample, or with `type: FP64` in the option `inputs`", input.name)
+});
+    }
+
     fn count(&self, model: &str, side: &'static str, why: impl FnOnce() -> String) {
         self.counts.with_label_values(&[side]).inc();
+        self.remember(model, side, why);
+    }
+
+    fn remember(&self, model: &str, side: &'static str, why: impl FnOnce() -> String) {
         let (mut recent, key, now) = (self.recent.lock(), (model.to_owned(), side), Instant::now());
         if recent.len() < SHOWN_MAX || recent.contains_key(&key) {
             recent.entry(key).or_insert_with(|| (why(), now)).1 = now;

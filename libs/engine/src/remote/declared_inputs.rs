@@ -39,6 +39,10 @@ impl DeclaredInputs {
         self.0.is_empty()
     }
 
+    pub(super) fn has_type(&self, name: &str) -> bool {
+        self.0.get(name).is_some_and(|input| input.data_type.is_some())
+    }
+
     pub(super) fn shape(&self, name: &str) -> Option<&[i64]> {
         self.0.get(name)?.shape.as_deref()
     }

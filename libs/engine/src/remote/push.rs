@@ -50,6 +50,8 @@ pub(super) fn described(
         return Err("inputs: the server declares its inputs itself; remove the option".to_owned().into());
     }
     let mut undecided_length = None;
+    let has_guessed_types = own.inputs.is_empty();
+    let sample_rows;
     let (sample, inputs, parts) = if own.takes_only_bodies {
         let SampleBody { mut body, inputs, mut left_out, vector_length } =
             SampleBody::read(folder, own.envelope.as_ref())?;
@@ -65,6 +67,7 @@ pub(super) fn described(
             let names = left_out.join("', '");
             format!("the service gets '{names}', but logs and local versions do not, because the sample has no value there, or lists of objects or of different lengths; the option `inputs` can declare a field, and `envelope.request` can name a list of rows")
         }));
+        sample_rows = body.rows.unwrap_or(1) as usize;
         (None, Ok(Vec::new()), CallerParts { body: Some(body), ..CallerParts::default() })
     } else if let Some(mut sample) = Sample::read(folder)? {
         // A node of an earlier release would round the numbers for the service.
@@ -84,6 +87,7 @@ pub(super) fn described(
         let request = sample.to_send().ok_or_else(|| {
             "the first rows of the sample lack a list, or do not fit the service's types".to_owned()
         })?;
+        sample_rows = request.rows;
         let parts = CallerParts { written_rows: sample.written_rows.clone(), ..CallerParts::default() };
         (Some(sample), inputs_of(&own.inputs, &[Arc::new(request)]), parts)
     } else if own.inputs.is_empty() || own.outputs.is_empty() {
@@ -112,6 +116,9 @@ pub(super) fn described(
     if is_one_row && let Some(input) = own.inputs.first_mut() {
         input.shape.extend(undecided_length);
     }
+    if has_guessed_types && (sample_rows == 1 || is_one_row && undecided_length.is_some()) {
+        warnings.extend(guessed_integers(&own.inputs, &declared));
+    }
     let spec = |(name, column): (String, OutputColumn)| {
         let shape = [-1].into_iter().chain(column.shape.into_iter().skip(1)).collect();
         TensorSpec { name, data_type: column.data_type, shape, optional: false }
@@ -126,6 +133,16 @@ pub(super) fn described(
     }
     warnings.extend(answer.notices.into_iter().take(NAMED_MAX));
     Ok(Described { own, sample, warnings, exchange: answer.exchange })
+}
+
+/// One row does not show whether a number is always an integer. FP64 is no safe guess either, because it rounds ids.
+fn guessed_integers(inputs: &[TensorSpec], declared: &DeclaredInputs) -> Option<String> {
+    let guessed =
+        inputs.iter().filter(|input| input.data_type == DataType::Int64 && !declared.has_type(&input.name));
+    let names = Vec::from_iter(guessed.map(|input| input.name.as_str()).take(NAMED_MAX)).join("', '");
+    (!names.is_empty()).then(|| {
+format!("INT64 is guessed for '{names}' from the only row of the sample; if callers send fractions, write a number like 750.0 there, or declare `type: FP64` in the option `inputs`")
+})
 }
 
 /// Keeps the order of the names.
