@@ -249,7 +249,7 @@ test-outside: test-outside-setup test-deploy ## Test with real third-party progr
 
 .PHONY: test-outside-setup
 test-outside-setup: build test-setup packages-outside packages-feast packages-openapi packages-gpu-wheel packages-pandas3 \
-    packages-triton packages-airflow packages-notebook packages-keras $(OTELCOL) $(ACTIONLINT) $(REDIS) $(PGVECTOR)/bin/postgres
+    packages-triton packages-bentoml packages-airflow packages-notebook packages-keras $(OTELCOL) $(ACTIONLINT) $(REDIS) $(PGVECTOR)/bin/postgres
 
 DEVICE := $(if $(TENSORRT),tensorrt,cuda):0
 ON_GPU := $(filter-out cpu,$(DEVICE))

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
+use serde_json::Value;
 use starling_domain::models::TensorSpec;
 use starling_engine::local_model::OutputColumn;
 use starling_engine::remote::{
@@ -218,7 +219,34 @@ impl ServiceClient {
             bytes: endpoint.without_secrets(response.body.clone()),
             underived: String::new(),
         };
-        Ok(json_replies::relayed(self.spec.format, self.envelope.as_ref(), reply, body, call))
+        let mut answer = json_replies::relayed(self.spec.format, self.envelope.as_ref(), reply, body, call);
+        if call.terms.parts.is_sample {
+            Box::pin(self.add_bentoml_route(endpoint, &response, &mut answer)).await;
+        }
+        Ok(answer)
+    }
+
+    /// If BentoML has answered the sample, records the description of the method that its client needs.
+    async fn add_bentoml_route(&self, endpoint: &Endpoint, response: &Response, answer: &mut RemoteAnswer) {
+        let is_bentoml = response.headers.keys().any(|name| name.as_str().starts_with("x-bentoml-"));
+        let Some(exchange) = answer.exchange.as_mut().filter(|_| is_bentoml) else { return };
+        let path = endpoint.url.path();
+        // A proxy may have added a prefix to the method's route.
+        for (start, _) in path.match_indices('/') {
+            let mut url = endpoint.url.clone();
+            url.set_path(&format!("{}/schema.json", &path[..start]));
+            let Ok(body) = self.ask(endpoint, Request::get(&url)).await else { continue };
+            let schema: Value = serde_json::from_slice(&body).unwrap_or_default();
+            let mut routes = schema["routes"].as_array().into_iter().flatten();
+            if let Some(mut route) =
+                routes.find(|route| route["route"].as_str() == Some(&path[start..])).cloned()
+            {
+                route["route"] = "/invocations".into();
+                exchange.bentoml_route = Some(route);
+                return;
+            }
+        }
+        answer.notices.push("the service's /schema.json cannot be read or does not describe this path, so BentoML's client cannot call the model".to_owned());
     }
 
     async fn rebuilt(&self, endpoint: &Endpoint, call: &RemoteCall<'_>) -> Result<RemoteAnswer, RunError> {
@@ -257,6 +285,7 @@ impl ServiceClient {
                 &response.body,
                 values,
             ));
+            Box::pin(self.add_bentoml_route(endpoint, &response, &mut answer)).await;
         }
         Ok(answer)
     }

@@ -105,6 +105,7 @@ pub(super) fn exchange(
         rows,
         has_own_layout: format == Format::Json,
         envelope: envelope.cloned().unwrap_or_default(),
+        bentoml_route: None,
     })
 }
 

@@ -28,6 +28,8 @@ pub struct Contract {
     pub request: Value,
     /// `None` if callers get a rewritten response.
     pub response: Option<ResponseShape>,
+    /// The entry for the service's path in BentoML's `/schema.json`.
+    pub bentoml_route: Option<Value>,
 }
 
 /// Where a request has its rows, inside the model's `envelope`.
@@ -93,6 +95,7 @@ pub struct Exchange {
     /// Whether the format is `json`.
     pub has_own_layout: bool,
     pub envelope: Envelope,
+    pub bentoml_route: Option<Value>,
 }
 
 impl Contract {
@@ -114,6 +117,7 @@ impl Contract {
             form,
             request: paths.blank(&exchange.request, ""),
             response: ResponseShape::new(exchange, &signature.outputs),
+            bentoml_route: exchange.bentoml_route.clone(),
         }
     }
 

@@ -238,6 +238,8 @@ const REST_PATHS: &[(Role, &[&str])] = &[
             "/v1/models/{model}",
             "/v1/models/{model}/health",
             "/v1/models/{model}/ping",
+            "/v1/models/{model}/readyz",
+            "/v1/models/{model}/schema.json",
             "/v1/models/{model}/versions/{version}",
             "/v2",
             "/v2/",

@@ -57,6 +57,8 @@ pub(super) fn router(node: &Arc<Node>) -> Router {
         .route(INVOCATIONS_VERSION, post(rows::answer_routed))
         .route("/v1/models/{model}/health", get(models::ready))
         .route("/v1/models/{model}/ping", get(models::ready))
+        .route("/v1/models/{model}/readyz", get(models::ready))
+        .route("/v1/models/{model}/schema.json", get(models::bentoml_schema))
         .route("/v1/models/{model}/openapi.json", get(openapi::of_model))
         .route("/v1/models/{model}/versions/{version}/openapi.json", get(openapi::of_model))
         .route("/v1/query", post(query::answer))

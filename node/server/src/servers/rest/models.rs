@@ -97,6 +97,21 @@ pub(super) async fn metadata(
     Ok(json_response(StatusCode::OK, &body))
 }
 
+/// Describes the method of the model's service to BentoML's client.
+pub(super) async fn bentoml_schema(
+    State(node): State<Arc<Node>>,
+    target: ModelPath,
+) -> Result<Response, RestError> {
+    let schema = inference(&node)?.request_schema(&target.model, &target.version)?;
+    let Some(route) = schema.contract(schema.ordinal).and_then(|contract| contract.bentoml_route.as_ref())
+    else {
+        let text =
+            format!("the main version of model '{}' is no BentoML service, and replaces none", target.model);
+        return Err(RestError::new(StatusCode::NOT_FOUND, text));
+    };
+    Ok(json_response(StatusCode::OK, &json!({ "name": target.model, "type": "service", "routes": [route] })))
+}
+
 pub(super) async fn ready(State(node): State<Arc<Node>>, target: ModelPath) -> Result<Response, RestError> {
     let inference = inference(&node)?;
     match inference.model_ready(&target.model, &target.version) {

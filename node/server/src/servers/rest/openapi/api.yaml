@@ -143,9 +143,14 @@ operations:
       isVersionReady: "/v2/models/{model}/versions/{version}/ready"
       pingModel: "/v1/models/{model}/ping"
       getModelHealth: "/v1/models/{model}/health"
+      getModelReadyz: "/v1/models/{model}/readyz"
     tag: Models
     summary: Succeeds if the model can serve, and otherwise returns 503
     response: ModelReadiness
+  - method: get
+    paths: { getBentoSchema: "/v1/models/{model}/schema.json" }
+    tag: Models
+    summary: The method of the model's BentoML service, for BentoML's client
   - method: post
     paths:
       listVersions: /v2/repository/index
