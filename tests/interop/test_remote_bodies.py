@@ -3,15 +3,21 @@
 import json
 import os
 import random
+import sys
 import tempfile
 import unittest
 import urllib.parse
 from pathlib import Path
 from unittest import mock
 
+import joblib
+import pandas as pd
 import pyarrow
+from drawn_services import Cutover
 from echo_service import JSON, EchoService
+from everything_readable import files, places_with
 from pyarrow import parquet
+from sklearn.tree import DecisionTreeClassifier
 from sum_model import sum_of
 
 from node import Node, eventually
@@ -47,6 +53,9 @@ class Bodies(unittest.TestCase):
         cls.enterClassContext(
             mock.patch.dict(os.environ, TOKEN=TOKEN, HOOK=f"{cls.service.url}/{SECRET}/score?code=own")
         )
+        cls.enterClassContext(
+            mock.patch.dict(os.environ, STARLING_PYTHON=sys.executable, STARLING_PYTHON_ENV="PYTHONPATH")
+        )
         cls.node = Node()
         cls.addClassCleanup(cls.node.stop)
         eventually("services can be declared", lambda: cls.node.attempt("get", "remotes").returncode == 0)
@@ -57,8 +66,26 @@ class Bodies(unittest.TestCase):
         if sample is not None:
             legacy["sample"] = self.folder / f"{model}.json"
             legacy["sample"].write_text(json.dumps(sample))
-        self.node.apply("Model", model, {"versions": {"legacy": legacy}, "route": {"legacy": "100%"}, **(spec or {})})
+        spec = {"versions": {"legacy": legacy}, "route": {"legacy": "100%"}, **(spec or {})}
+        done = self.node.apply("Model", model, spec)
         self.service.calls.clear()
+        return done.stdout + done.stderr
+
+    def shadow(self, model, version, **shadow):
+        """Returns the warnings."""
+        done = self.node.apply("Model", model, {"versions": {"v1": version}, "shadows": [{"version": "v1", **shadow}]})
+        return done.stdout + done.stderr
+
+    def python_model(self, name, sample, outputs):
+        (folder := self.folder / name).mkdir()
+        (folder / "model.py").write_text(f"sample = {sample}\npredict = lambda rows: {outputs}")
+        return {"artifact": folder}
+
+    def first_difference(self, model, body):
+        logged = f"SELECT * FROM shadows WHERE model = '{model}'"
+        return eventually("a copy is logged", lambda: self.predict(model, body) and self.node.query(logged))[0][
+            "difference"
+        ]
 
     def predict(self, model, body, query=""):
         status, _, text = self.node.post(f"/v1/models/{model}:predict{query}", body)
@@ -169,6 +196,86 @@ class Bodies(unittest.TestCase):
         self.service.calls.clear()
         self.assertEqual((self.predict("wrapped", body), self.service.calls), (expected, []))
         self.assertEqual(self.predict("wrapped", {"x": 1, "y": 2}), (200, {"p.sum": 3.0}))
+
+    def test_local_versions_answer_as_their_services_did(self):
+        for forms in [
+            "nested keys result",
+            "vector labels plain",
+            "matrix nested columns",
+            "wrapped lists beside",
+            "instances value predictions",
+        ]:
+            with self.subTest(forms):
+                Cutover(*forms.split()).check(self, self.node, self.folder)
+
+    def test_a_pickle_with_column_names_takes_a_list_of_features_and_answers_with_a_list(self):
+        body = {"features": [1.5, 9.5]}
+        self.declare("listed", body, {"prediction": [2]}, spec={"capture": {}})
+        table = pd.DataFrame({"length": [1.5, 9.5], "width": [9.5, 1.5]})
+        joblib.dump(DecisionTreeClassifier().fit(table, [2, 1]), pickle := self.folder / "tree.joblib")
+        flat = {"artifact": pickle, "outputs": {"prediction": "label"}}
+        with self.assertRaisesRegex(AssertionError, r"`shape: \[1\]` puts"):
+            self.node.apply("Model", "listed", {"versions": {"flat": flat}, "shadows": [{"version": "flat"}]})
+        listed = {"artifact": pickle, "outputs": {"prediction": {"from": "label", "shape": [1]}}}
+        self.assertIn("takes `features` as `length, width`", self.shadow("listed", listed))
+        self.assertIsNone(self.first_difference("listed", body))
+        self.assertIn("still has traffic", self.node.attempt("delete", "remote", "listed.legacy").stderr)
+        self.node.apply("Model", "listed", {"shadows": [], "route": {"v1": "100%"}})
+        self.node.run("model", "delete", "listed", "--version", "legacy")
+        for request in ({"features": [9.5, 1.5]}, {"width": 1.5, "length": 9.5}):
+            self.assertEqual(self.predict("listed", request), (200, {"prediction": [1]}))
+        logged = "SELECT inputs.width AS width FROM listed WHERE inputs.length = 9.5"
+        eventually("both are logged", lambda: self.node.query(logged) == [{"width": 1.5}] * 2)
+        self.assertEqual(self.predict("listed", body | {"typo": 1})[0], 400)
+
+    def test_a_guessed_integer_is_named_and_feeds_a_float32_input(self):
+        self.assertIn("INT64 is guessed for 'amount'", self.declare("guess", {"amount": 750}, 0.5))
+        self.predict("guess", {"amount": 2.5})
+        eventually("it is shown", lambda: "integer input 'amount'" in self.node.attempt("status", "-o", "json").stdout)
+        (onnx := self.folder / "guess.onnx").write_bytes(sum_of("x"))
+        warning = self.shadow("guess", {"artifact": onnx, "outputs": {"output": "score"}})
+        self.assertRegex(warning, "takes `amount` as `x`.*integer input 'amount'")
+        for amount in (3, 2.5):
+            self.assertEqual(self.predict("guess/versions/v1", {"amount": amount}), (200, amount))
+
+    def test_a_start_names_each_difference_and_the_raft_log_has_no_value_or_other_key(self):
+        rows = [{"x": 1.5, "note": "zq7-a", "items": [{"zq7-b": 1}]}, {"x": 2.5}]
+        row = {"score": 0.5, "time": "zq7-c", "tags": [{"zq7-d": 1}]}
+        spec = {"envelope": {"response": "result"}, "capture": {}}
+        self.declare("named", rows, lambda _, body: {"result": [row] * len(json.loads(body)), "zq7-e": 1}, spec=spec)
+        outputs = """[{"score": 0.5, "time": "now", "tags": [{"zq7-d": 1.0}], "label": it} for it in rows["note"]]"""
+        local = self.python_model("named", {"x": [1.5], "note": ["a"]}, outputs)
+        with self.assertRaisesRegex(AssertionError, "every output is ignored"):
+            self.shadow("named", local, comparison="ignore")
+        warning = self.shadow("named", local, comparison={"outputs": {"time": "ignore", "label": "ignore"}})
+        for part in (
+            "leaves out `note`",
+            "refuses the keys in the request",
+            "keys beside `result`",
+            "adds `result[].label`",
+        ):
+            self.assertIn(part, warning)
+        self.assertEqual(self.service.calls, [])
+        stored = {path: text for path, text in files(self.node.data).items() if "json_outputs" in text}
+        self.assertTrue(stored)
+        self.assertEqual(places_with("zq7-", stored), {})
+        self.assertIsNone(self.first_difference("named", [{"x": 1.5}, {"x": 2.5}]))
+
+    def test_a_list_that_is_empty_for_the_sample_stays_a_list(self):
+        self.declare("reasons", {"x": 0.5}, {"reasons": [], "p.yes": 1}, format="row")
+        outputs = '[{"reasons": ["large"] * int(x), "p.yes": 1} for x in rows["x"]]'
+        self.assertNotIn(
+            "the service", self.shadow("reasons", self.python_model("reasons", {"x": [0.5, 2.5]}, outputs))
+        )
+        self.assertEqual(self.predict("reasons/versions/v1", {"x": 1.5}), (200, {"reasons": ["large"], "p.yes": 1}))
+
+    def test_a_response_in_plain_text_stays_one(self):
+        self.declare("words", {"text": "a b"}, (200, "text/plain", b"A B"), spec={"capture": {"drop": ["text"]}})
+        local = self.python_model("words", {"line": ["a"]}, '[it.upper() for it in rows["line"]]')
+        self.assertIn("`drop` and `hash` do not cover", self.shadow("words", local))
+        _, headers, text = self.node.post("/v1/models/words/versions/v1:predict", {"text": "c d"})
+        self.assertEqual((headers["content-type"], text), ("text/plain; charset=utf-8", "C D"))
+        self.assertEqual(self.node.ask("GET", "/v1/models/words/schema.json")[0], 404)
 
     def test_rebuilt_calls_get_the_envelope_and_all_digits_of_a_float32_column(self):
         sample = self.folder / "narrow.parquet"

@@ -1,6 +1,7 @@
 """Seeded JSON goes to FastAPI, Flask and MLflow's server, directly and through Starling. The only differences are those
 that the guide to existing services lists."""
 
+import itertools
 import json
 import logging
 import random
@@ -15,6 +16,7 @@ import pandas as pd
 import requests
 import test_remote_servers as servers
 import uvicorn
+from drawn_services import LAYOUTS, REQUESTS, ROWS, Cutover
 from pydantic import BaseModel
 from test_remote_bodies import any_json
 from werkzeug.serving import make_server
@@ -234,6 +236,15 @@ class Differences(servers.ServerTest):
         else:
             expected = {key: value for key, value in theirs.json().items() if key != "stack_trace"}
             self.assertEqual((ours.status_code, ours.json()), (theirs.status_code, expected))
+
+
+class Cutovers(unittest.TestCase):
+    def test_each_response_equals_the_services_or_the_start_has_named_the_difference(self):
+        draw = random.Random(0)
+        for request, row in itertools.product(REQUESTS, ROWS):
+            cutover = Cutover(request, row, draw.choice(LAYOUTS))
+            with self.subTest(cutover.model):
+                cutover.check(self, servers.node, servers.folder)
 
 
 if __name__ == "__main__":

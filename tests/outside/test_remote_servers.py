@@ -1,4 +1,4 @@
-"""Starling in front of real servers of others: `mlflow models serve`, Triton and KServe's Python server."""
+"""Starling in front of real servers of others: `mlflow models serve`, BentoML, Triton and KServe's Python server."""
 
 import json
 import os
@@ -24,6 +24,7 @@ from sum_model import sum_of
 from node import HANG_SECONDS, ROOT, Node, eventually
 
 TRITON = Path(os.environ.get("TRITON_PACKAGES", ROOT / ".cache/triton"))
+BENTOML = ROOT / ".cache/bentoml"
 TABLE = pd.DataFrame({"age": [23, 41, 58, 35], "income": [1.5, 5.25, 3.0, 9.75]})
 ROWS = TABLE.to_dict("records")
 TRITON_CONFIG = """
@@ -55,6 +56,20 @@ class TritonPythonModel:
         outputs = {"total": age + income, "both": numpy.hstack([age, income])}
         return triton.InferenceResponse([triton.Tensor(*output) for output in outputs.items()])
 """
+# `bentoml serve` would start workers in process groups of their own.
+BENTOML_SERVICE = """
+import sys
+import bentoml, uvicorn
+
+@bentoml.service(metrics={"enabled": False})
+class Sum:
+    @bentoml.api
+    def total(self, age: float, income: float) -> float:
+        return age + income
+
+uvicorn.run(Sum.to_asgi(), host="127.0.0.1", port=int(sys.argv[1]))
+"""
+BENTOML_CLIENT = "import sys, bentoml; print(repr(bentoml.SyncHTTPClient(sys.argv[1]).total(41.0, income=1.5)))"
 # KServe has no option for the address on which it listens.
 KSERVE_ON_LOOPBACK = """
 import runpy, sys
@@ -199,6 +214,33 @@ class Mlflow(ServerTest):
         self.migrate("from-mlflow", local, ROWS[0], {"output": label})
         theirs, ours = self.both("from-mlflow", ROWS)
         self.assertEqual(ours.json(), theirs.json())
+
+
+class BentoMl(ServerTest):
+    def test_its_client_works_before_and_after_the_cutover(self):
+        port = free_port()
+        url = f"http://127.0.0.1:{port}"
+        variables = {"PYTHONPATH": str(BENTOML), "BENTOML_DO_NOT_TRACK": "true", "BENTOML_HOME": str(folder / "bento")}
+        (folder / "bento_service.py").write_text(BENTOML_SERVICE)
+        self.start([sys.executable, folder / "bento_service.py", port], f"{url}/readyz", **variables)
+
+        def call(address):
+            command = [sys.executable, "-c", BENTOML_CLIENT, address]
+            return subprocess.check_output(command, env=os.environ | variables, text=True, timeout=HANG_SECONDS)
+
+        row = {"age": 41.0, "income": 1.5}
+        (folder / "bento.json").write_text(json.dumps(row))
+        inputs = {name: {"type": "FP32"} for name in row}
+        declare(
+            "bento", {"url": f"{url}/total", "format": "json"}, sample=folder / "bento.json", options={"inputs": inputs}
+        )
+        ours = f"http://{node.rest}/v1/models/bento"
+        expected = call(url)
+        self.assertEqual(call(ours), expected)
+        (folder / "bento.onnx").write_bytes(sum_of(*row))
+        self.migrate("bento", {"artifact": folder / "bento.onnx", "outputs": {"output": "score"}}, row, 42.5)
+        node.run("model", "delete", "bento", "--version", "legacy")
+        self.assertEqual(call(ours), expected)
 
 
 class Triton(ServerTest):
