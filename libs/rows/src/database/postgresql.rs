@@ -147,6 +147,8 @@ pub(super) fn value(staged: &Field, of_table: Option<&Field>) -> String {
         // Earlier versions created bytea columns for UUIDs.
         ("uuid", "bytea") => format!("uuid_send({name})"),
         ("float4" | "float8", "money") => format!("CAST(CAST({name} AS numeric) AS money)"),
+        // A direct cast keeps only 15 digits.
+        ("float8", "numeric") => format!("CAST(CAST({name} AS text) AS numeric)"),
         _ => name,
     }
 }

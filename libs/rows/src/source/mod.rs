@@ -113,6 +113,8 @@ pub struct Source {
     /// Columns for the inference log, which keep their types.
     logged: Vec<String>,
     is_repeatable: bool,
+    /// Whether a query or a condition selects the rows.
+    pub(crate) has_sql: bool,
     /// Copy of standard input or of a database's answer. Dropping it deletes the file.
     _spooled: Option<NamedTempFile>,
     _folder: Option<Arc<TempDir>>,
@@ -288,6 +290,7 @@ impl Source {
             types: Arc::default(),
             logged: Vec::new(),
             is_repeatable: false,
+            has_sql: selection.query.is_some() || selection.filter.is_some(),
             _spooled: None,
             _folder: folder,
         })

@@ -54,6 +54,7 @@ impl TypeChoice {
         }
         let mut types =
             OutputTypes { destination, kind, are_named: kept.are_named, ..OutputTypes::default() };
+        types.reparses = !source.has_sql && matches!(kind, Kind::Delta | Kind::Database { has_types: true });
         let mut unverified = OutputTypes::default();
         let mut own = Columns::new();
         let may_leave_out = !kept.are_named && matches!(kind, Kind::Delta | Kind::Database { .. });

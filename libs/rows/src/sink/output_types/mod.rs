@@ -78,6 +78,8 @@ pub struct OutputTypes {
     left_out: BTreeSet<String>,
     /// Whether the user has named the kept columns. Otherwise their names may be values of a file without a header.
     are_named: bool,
+    /// Whether all rows that are read go to a table with types, so that [`Self::reparse`] applies.
+    reparses: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -128,9 +130,8 @@ impl OutputTypes {
         for (field, values) in fields.iter_mut().zip(&mut columns) {
             let name = field.name();
             let Some(conversion) = self.conversions.get(name) else { continue };
-            let converted = conversion.apply(values).map_err(|Lossy| {
-                RowsError::file(&self.destination, messages::too_narrow(name, self.are_named, &conversion.to))
-            })?;
+            let converted =
+                conversion.apply(values).map_err(|Lossy| self.too_narrow(name, &conversion.to))?;
             for (row, reason) in converted.invalid {
                 invalid.entry(row).or_insert_with(|| (name.clone(), reason));
             }
@@ -138,6 +139,23 @@ impl OutputTypes {
             *field = Arc::new(Field::new(name, conversion.to.clone(), true));
         }
         Ok((RecordBatch::try_new(Arc::new(Schema::new(fields)), columns)?, invalid))
+    }
+
+    /// A sample of a text file may suggest the table's type although later cells do not fit it. They follow the same rule as
+    /// converted ones. `None` if they are simply bad rows.
+    pub(crate) fn reparse(
+        &self,
+        name: &String,
+        cells: &ArrayRef,
+        guessed: &DataType,
+    ) -> Result<Option<Converted>, RowsError> {
+        let agrees = |to: &&DataType| *to == guessed || to.is_integer() && guessed.is_integer();
+        let to = self.existing.get(name).filter(|_| self.reparses).filter(agrees);
+        to.map(|to| convert(cells, guessed).map_err(|Lossy| self.too_narrow(name, to))).transpose()
+    }
+
+    fn too_narrow(&self, name: &String, to: &DataType) -> RowsError {
+        RowsError::file(&self.destination, messages::too_narrow(name, self.are_named, to))
     }
 
     /// Warnings about the columns that differ from those of the earlier folders.

@@ -354,7 +354,8 @@ impl TableProvider for TextTable {
         };
         let picked = picked.into_iter().map(source).collect();
         let absent_cells = state.config().get_extension().unwrap_or_default();
-        let scan = Scan { inner: Arc::clone(&self.inner), picked, schema: Arc::clone(&schema), absent_cells };
+        let scan =
+            Scan { inner: Arc::clone(&self.inner), picked, schema: Arc::clone(&schema), absent_cells, types };
         let exec = StreamingTableExec::try_new(schema, vec![Arc::new(scan)], None, [], false, limit)?;
         Ok(Arc::new(exec))
     }
@@ -381,6 +382,7 @@ struct Scan {
     picked: Vec<ColumnSource>,
     schema: SchemaRef,
     absent_cells: Arc<AbsentCells>,
+    types: Arc<OutputTypes>,
 }
 
 impl PartitionStream for Scan {
@@ -598,7 +600,14 @@ impl Scan {
                         continue;
                     }
                     let plain = rewritten(place, NumberFormat::for_parsing);
-                    let (values, reasons) = typed(plain.as_string::<i32>(), column.kind);
+                    let (mut values, mut reasons) = typed(plain.as_string::<i32>(), column.kind);
+                    if !reasons.is_empty()
+                        && let Some(converted) =
+                            self.types.reparse(&column.name, &plain, values.data_type())?
+                    {
+                        values = converted.values;
+                        reasons = converted.invalid;
+                    }
                     for (row, reason) in reasons {
                         wrong.entry(row).or_insert_with(|| (column.name.clone(), reason));
                     }
