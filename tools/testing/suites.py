@@ -26,6 +26,7 @@ SAMPLED = {
     "test_classes": ["follows_its_class"],
     "test_client": ["usual_dtypes"],
     "test_contacts": ["thousands_are_declared", "tried_by_a_command"],
+    "test_daily_files": ["Month"],
     "test_drift_from_itself": [],
     "test_handover": ["a_shared_place", "a_long_handover", "starts_twice"],
     "test_hints": ["each_hint"],

@@ -1,0 +1,334 @@
+"""A daily job that worked on its first day works on every later day.
+
+The oracles are pandas, DuckDB, deltalake, PostgreSQL and, in `make test-outside`, polars.
+"""
+
+import datetime
+import json
+import os
+import random
+import tempfile
+import unittest
+from pathlib import Path
+from unittest import mock
+
+import boto3
+import deltalake
+import duckdb
+import onnx
+import pandas as pd
+import pyarrow as pa
+import pyarrow.parquet as pq
+from daily_files import COLUMNS, FORMATS, tidy_rows, untidy_rows, write, write_as_spark
+from sampling import ALL_CASES
+from stores import Moto, Postgres
+from sum_model import sum_of
+
+from node import Node, eventually
+
+if ALL_CASES:
+    import polars
+
+SEEDS = range(10 if ALL_CASES else 1)
+DAYS = 30 if ALL_CASES else 6
+OUTPUT = [*COLUMNS, "score"]
+INSTANT = datetime.datetime(2026, 11, 30, 23, 30, tzinfo=datetime.UTC)
+
+
+def setUpModule():
+    global lake, node, postgres
+    lake = Path(unittest.enterModuleContext(tempfile.TemporaryDirectory(prefix="starling-daily-")))
+    postgres = Postgres()
+    unittest.addModuleCleanup(postgres.stop)
+    # A time that has lost its zone would move.
+    postgres.ask("ALTER DATABASE postgres SET timezone = 'UTC-5'")
+    databases = f"pg={postgres.describe(lake / 'pg.toml')}"
+    unittest.enterModuleContext(mock.patch.dict(os.environ, STARLING_DATABASES=databases))
+    node = start_node(lake)
+    unittest.addModuleCleanup(node.stop)
+    node.serve("copy", "fp64", copy_model("fp64", onnx.TensorProto.DOUBLE))
+
+
+def start_node(places):
+    started = Node("--job-places", str(places))
+    eventually("the newest features are on", lambda: started.attempt("get", "envelopes").returncode == 0)
+    started.serve("copy", "fp32", copy_model("fp32", onnx.TensorProto.FLOAT))
+    return started
+
+
+def copy_model(name, element):
+    port = onnx.helper.make_tensor_value_info
+    cast = onnx.helper.make_node("Cast", ["a"], ["score"], to=element)
+    inputs = [port("a", onnx.TensorProto.FLOAT, [None])]
+    graph = onnx.helper.make_graph([cast], "g", inputs, [port("score", element, [None])])
+    model = onnx.helper.make_model(graph, opset_imports=[onnx.helper.make_opsetid("", 17)], ir_version=8)
+    onnx.save(model, lake / f"{name}.onnx")
+    return lake / f"{name}.onnx"
+
+
+def run_jobs(jobs, date):
+    def ended(job, run_id):
+        run = json.loads(node.ask("GET", f"/v1/jobs/{job}/runs/{run_id}")[2])
+        return run["state"] in ("done", "failed", "cancelled") and run
+
+    run_id = f"r{os.urandom(8).hex()}"
+    for job in jobs:
+        node.post(f"/v1/jobs/{job}/runs", {"for": date, "runId": run_id})
+    return {job: eventually("the run ends", lambda job=job: ended(job, run_id)) for job in jobs}
+
+
+def text_file(name, text):
+    (lake / name).parent.mkdir(parents=True, exist_ok=True)
+    (lake / name).write_text(text)
+    return lake / name
+
+
+def comparable(rows):
+    """Dates are strings if the first day was a text file."""
+
+    def value(column, cell):
+        if pd.isna(cell):
+            return None
+        return pd.Timestamp(cell) if column in ("born", "seen") else cell
+
+    return sorted([value(column, row.get(column)) for column in OUTPUT] for row in rows)
+
+
+def read_files(files):
+    files = [str(file) for file in files]
+    yield pd.read_parquet(files).to_dict("records")
+    yield pa.table(duckdb.read_parquet(files).select(*OUTPUT)).to_pylist()
+    if ALL_CASES:
+        yield polars.scan_parquet(files, extra_columns="ignore").select(OUTPUT).collect().to_dicts()
+
+
+def read_delta(root):
+    query = deltalake.QueryBuilder().register("t", deltalake.DeltaTable(root)).execute("SELECT * FROM t")
+    return pa.table(query.read_all())
+
+
+def read_tables(root, table):
+    yield read_delta(root).to_pylist()
+    yield [dict(zip(OUTPUT, row, strict=True)) for row in postgres.ask(f"SELECT {', '.join(OUTPUT)} FROM {table}")]
+    if ALL_CASES:
+        yield polars.read_delta(str(root)).to_dicts()
+        yield polars.read_database_uri(f"SELECT * FROM {table}", postgres.uri, engine="adbc").to_dicts()
+
+
+class Month(unittest.TestCase):
+    maxDiff = None
+
+    def test_every_reader_gets_the_drawn_values(self):
+        for seed in SEEDS:
+            with self.subTest(seed=seed):
+                self.score_month(seed)
+
+    def score_month(self, seed):
+        draw = random.Random(seed)
+        root = lake / f"month{seed}"
+        folders = {f"hive{seed}": f"{root}/hive/dt={{date}}/", f"dated{seed}": f"{root}/dated/{{date}}/scores/"}
+        tables = {
+            f"delta{seed}": {"to": f"{root}/delta/dt={{date}}/", "partitionBy": ["dt"]},
+            f"pg{seed}": {"to": f"db://pg/{root.name}/dt={{date}}"},
+        }
+        jobs = {job: {"to": to} for job, to in folders.items()} | tables
+        releases = dict(zip([0, DAYS - 2], ["fp32", "fp64"] if seed % 2 else ["fp64", "fp32"], strict=True))
+        in_tables, in_folders = {}, {}
+        days = [*range(1, DAYS + 1), *draw.sample(range(2, DAYS + 1), 1 + DAYS // 15)]
+        for step, day in enumerate(days):
+            if step in releases:
+                spec = {"model": "copy", "version": releases[step], "from": f"{root}/in/{{date}}/", "write": "replace"}
+                for job, destination in jobs.items():
+                    node.apply("Job", job, spec | destination)
+            date = f"2026-11-{day:02}"
+            rows = untidy_rows(draw, day) if step else tidy_rows(draw, day)
+            file_format = FORMATS[(seed + step + 3) % len(FORMATS)]
+            misfit = {3: "many", 6: 2.5}.get(step % 8)
+            if misfit:
+                visits = [misfit, *(type(misfit)(number) for number in range(1, len(rows)))]
+                rows = [row | {"visits": it} for row, it in zip(rows, visits, strict=True)]
+            write(root / "in" / date, rows, file_format)
+            runs = run_jobs(jobs, date)
+            context = (date, file_format, rows, runs)
+            rows = [row | {"score": row["a"]} for row in rows]
+
+            for job in tables:
+                self.assertEqual(runs[job]["state"], "failed" if misfit == 2.5 else "done", context)
+            if misfit == "many":
+                in_tables[date] = [row | {"visits": int(row["visits"])} for row in rows[1:]]
+            elif not misfit:
+                in_tables[date] = rows
+            self.assert_read(read_tables(root / "delta", root.name), in_tables.values())
+
+            has_other_type = bool(misfit) or (releases[0] == "fp32" and step >= DAYS - 2)
+            for job, to in folders.items():
+                self.assertEqual(runs[job]["state"], "done", context)
+                self.assertEqual("another type" in runs[job].get("warning", ""), has_other_type, context)
+                self.assert_read(read_files(Path(to.format(date=date)).glob("*.parquet")), [rows])
+            in_folders[date] = [] if has_other_type else rows
+
+        for to in folders.values():
+            dates = [date for date, rows in in_folders.items() if rows]
+            files = [file for date in dates for file in Path(to.format(date=date)).glob("*.parquet")]
+            self.assert_read(read_files(files), in_folders.values())
+            # Spark reads all files with the types of one.
+            columns = [column for file in files for column in pq.read_metadata(file).schema]
+            types = {(it.name, it.physical_type, str(it.logical_type)) for it in columns}
+            self.assertEqual(len(types), len({it.name for it in columns}), types)
+
+    def assert_read(self, readings, days):
+        expected = comparable(row for rows in days for row in rows)
+        for rows in readings:
+            self.assertEqual(comparable(rows), expected)
+
+
+class Cases(unittest.TestCase):
+    def score(self, source, to, *flags, model="fp32.onnx", fails=False):
+        done = node.attempt("run", lake / model, "--from", source, "--to", to, *flags)
+        self.assertEqual(done.returncode != 0, fails, done.stderr)
+        return done.stderr
+
+    def declare(self, job, to, **more):
+        spec = {"model": "copy", "version": "fp32", "from": f"{lake}/{job}-in/{{date}}/", "to": to, "write": "replace"}
+        node.apply("Job", job, spec | more)
+
+    def run_day(self, job, day, text):
+        text_file(f"{job}-in/2026-12-0{day}/rows.csv", text)
+        return run_jobs([job], f"2026-12-0{day}")[job]
+
+    def test_the_change_feed_of_a_replaced_date_has_exactly_its_old_and_new_rows(self):
+        rows = pa.table({"id": [1, 2], "score": [0.5, 0.5], "dt": ["2026-12-01", "2026-12-02"]})
+        feed = {"delta.enableChangeDataFeed": "true"}
+        deltalake.write_deltalake(lake / "feed", rows, partition_by=["dt"], configuration=feed)
+        source = text_file("feed.csv", "id,a\n3.0,1.5\n")
+        self.assertIn("leaves out column 'a'", self.score(source, f"{lake}/feed/dt=2026-12-02/", "--write", "replace"))
+        changes = pa.table(deltalake.DeltaTable(lake / "feed").load_cdf(starting_version=1).read_all()).to_pylist()
+        found = sorted((it["_change_type"], it["id"], it["score"]) for it in changes)
+        self.assertEqual(found, [("delete", 2, 0.5), ("insert", 3, 1.5)])
+
+    def test_a_fraction_in_the_last_file_gives_all_files_of_the_day_one_type(self):
+        self.declare("late", f"{lake}/late/{{year}}/{{month}}/{{day}}/")
+        self.run_day("late", 1, "a,private,other\n1.5,1,1\n")
+        text_file("late-in/2026-12-02/first.csv", "a,private,other\n" + "1.5,2.0,2.0\n" * 20_000)
+        warning = self.run_day("late", 2, "a,private,other\n1.5,2.5,3.0\n")["warning"]
+        self.assertIn("another type", warning)
+        self.assertNotIn("private", warning)
+        rows = pa.concat_tables(map(pq.read_table, (lake / "late/2026/12/02").glob("*.parquet")))
+        self.assertEqual((sum(rows["private"].to_pylist()), rows["other"].type), (40_002.5, pa.int64()))
+
+    def test_a_refusal_names_the_remedy_and_quotes_no_value(self):
+        self.declare("narrow", f"{lake}/narrow/dt={{date}}/", partitionBy=["dt"], keep=["code"])
+        self.run_day("narrow", 1, "a,code\n1.5,10115\n")
+        refusal = str(self.run_day("narrow", 2, "a,code\n1.5,01067\n"))
+        self.assertRegex(refusal, "column 'code' .* Int64 cannot hold; change the column's type")
+        self.assertNotIn("01067", refusal)
+        self.assertEqual(deltalake.DeltaTable(lake / "narrow").version(), 0)
+
+    def test_a_cell_beyond_the_sample_follows_the_rule_of_the_table(self):
+        self.score(text_file("sampled.csv", "a,n\n1.5,1\n"), f"{lake}/sampled/", "--format", "delta")
+        line = json.dumps({"a": 1.5, "n": 1, "padding": "x" * 1000}) + "\n"
+        for last in (2.0, 2.5):
+            source = text_file("sampled.ndjson", line * 2000 + json.dumps({"a": 1.5, "n": last}))
+            self.score(source, f"{lake}/sampled/", fails=last == 2.5)
+        self.assertEqual(sum(read_delta(lake / "sampled")["n"].to_pylist()), 2003)
+
+    def test_a_command_follows_earlier_partitions_unless_it_asks_for_text(self):
+        self.score(text_file("own.csv", "a,code,n,score\n1.5,x,1,7\n"), f"{lake}/own/day=1/")
+        source = text_file("own.csv", "n,code,a\n2.0,1.50,2\n")
+        self.assertNotIn("warning", self.score(source, f"{lake}/own/day=2/"))
+        expected = {"a": 2.0, "code": "1.50", "n": 2, "score": None, "predicted_score": 2.0, "day": 2}
+        self.assertEqual(pq.read_table(lake / "own").to_pylist()[1], expected)
+        self.assertIn("another type", self.score(source, f"{lake}/own/day=3/", "--text", "n"))
+
+    def test_a_csv_file_fills_every_common_type_of_postgresql(self):
+        cells = {
+            "smallint": "7",
+            "integer": "-8",
+            "bigint": "9007199254740993",
+            "real": "0.1",
+            "float8": "0.25",
+            "numeric(9,2)": "19.99",
+            "numeric": "12345678901234.56",
+            "boolean": "true",
+            "text": "1.50",
+            "varchar(9)": "01067",
+            "date": "2026-12-01",
+            "time": "03:04:05",
+            "timestamp": "2026-12-01 00:30:00",
+            "timestamptz": "2026-12-01 00:30:00+05",
+            "interval": "2 days",
+            "uuid": "5fba94ed-9794-4965-ba6e-6ee3c0d22af9",
+            "jsonb": "[1]",
+        }
+        names = [f"c{number}" for number in range(len(cells))]
+        columns = ", ".join(f"{name} {kind}" for name, kind in zip(names, cells, strict=True))
+        postgres.ask(f"CREATE TABLE kinds (id serial, score real CHECK (score < 9), {columns})")
+        for values in (cells.values(), [""] * len(cells)):
+            source = text_file("kinds.csv", f"a,{','.join(names)}\n1.5,{','.join(values)}\n")
+            self.score(source, "db://pg/kinds", "--write", "append")
+        staged = "SELECT tablename FROM pg_tables WHERE tablename LIKE 'sl_run%'"
+        self.score(text_file("kinds.csv", "a\n9.5\n"), "db://pg/kinds", "--write", "append", fails=True)
+        self.assertEqual(postgres.ask(staged), [])
+        found = postgres.ask(f"SELECT {', '.join(f'{name}::text' for name in names)} FROM kinds ORDER BY id")
+        self.assertEqual(found, [tuple(cells.values()), (None,) * len(cells)])
+
+    def test_the_bad_rows_in_a_database_go_with_their_date(self):
+        self.declare("bad", "db://pg/bad/dt={date}", keep=["id"])
+        for day, value in [(1, "x"), (2, "x"), (1, "2.5"), (2, "x")]:
+            self.run_day("bad", day, f"id,a\n1,1.5\n2,{value}\n")
+        self.assertEqual(postgres.ask("SELECT partition FROM bad_bad_rows"), [("dt=2026-12-02",)])
+        postgres.ask("ALTER TABLE bad_bad_rows DROP partition")
+        self.run_day("bad", 1, "id,a\n1,1.5\n2,x\n")
+        self.assertEqual(postgres.ask("SELECT count(*) FROM bad_bad_rows"), [(2,)])
+
+    def test_int96_is_an_instant_unless_the_file_or_the_destination_has_no_zone(self):
+        local = INSTANT.replace(tzinfo=None)
+        rows = pa.table({"a": [1.5], "ts": [local], "all": [[local]]})
+        write_as_spark(rows, lake / "spark.parquet")
+        pq.write_table(rows, lake / "arrow.parquet", use_deprecated_int96_timestamps=True)
+        postgres.ask("CREATE TABLE ntz (ts timestamp, score real)")
+        for name, expected in [("arrow", local), ("spark", INSTANT)]:
+            self.score(lake / f"{name}.parquet", lake / f"{name}-out.parquet")
+            (row,) = pq.read_table(lake / f"{name}-out.parquet").to_pylist()
+            self.assertEqual((row["ts"], row["all"]), (expected, [expected]))
+            self.score(lake / f"{name}.parquet", f"{lake}/ntz/", "--format", "delta")
+            self.score(lake / f"{name}.parquet", "db://pg/ntz", "--write", "append")
+        self.assertEqual(read_delta(lake / "ntz")["ts"].to_pylist(), [local] * 2)
+        self.assertEqual(postgres.ask("SELECT ts FROM ntz"), [(local,)] * 2)
+
+    def test_a_later_column_of_a_source_table_is_null_and_feeds_no_input(self):
+        first = {"a": [1.5], "dt": [datetime.date(2026, 12, 1)]}
+        deltalake.write_deltalake(lake / "grown", pa.table(first), partition_by=["dt"])
+        second = pa.table({"a": [2.5], "dt": [datetime.date(2026, 12, 2)], "b": [7]})
+        deltalake.write_deltalake(lake / "grown", second, mode="append", schema_mode="merge")
+        (lake / "default.onnx").write_bytes(sum_of("a", b=1.0))
+        to = f"{lake}/grown-out/dt=2026-12-01/"
+        self.score(f"{lake}/grown/dt=2026-12-01/", to, "--partition-by", "dt", model="default.onnx")
+        self.assertEqual(read_delta(lake / "grown-out").to_pydict(), first | {"b": [None], "score": [2.5]})
+
+    def test_a_padded_partition_value_fits_an_integer(self):
+        deltalake.write_deltalake(lake / "padded", pa.table({"month": [12], "score": [0.5]}), partition_by=["month"])
+        text_file("padded-in/month=03/rows.csv", "a\n1.5\n")
+        self.score(f"{lake}/padded-in/month=3/", f"{lake}/padded/")
+        self.assertEqual(sorted(read_delta(lake / "padded")["month"].to_pylist()), [3, 12])
+
+    def test_new_files_are_scored_once_into_the_dated_folders_of_a_bucket(self):
+        moto = Moto()
+        self.addCleanup(moto.stop)
+        self.enterContext(mock.patch.dict(os.environ, moto.environment))
+        bucket = boto3.resource("s3").create_bucket(Bucket="lake")
+        other = start_node("s3://lake")
+        self.addCleanup(other.stop)
+        spec = {"model": "copy", "from": "s3://lake/in/shop=01/", "to": "s3://lake/out/{date}/", "write": "append"}
+        # These zones never have the same date.
+        for number, zone in [("1", "Etc/GMT+12"), ("2.0", "Pacific/Kiritimati")]:
+            bucket.put_object(Key=f"in/shop=1/{number}.csv", Body=f"id,a\n{number},1.5\n")
+            other.apply("Job", "new", spec | {"onlyNew": True, "timeZone": zone})
+            other.run("job", "run", "new", "--wait")
+        files = [it.get()["Body"].read() for it in bucket.objects.all() if it.key.endswith(".parquet")]
+        rows = pa.concat_tables(pq.read_table(pa.BufferReader(file)) for file in files)
+        self.assertEqual(rows["id"].to_pylist(), [1, 2])
+
+
+if __name__ == "__main__":
+    unittest.main()
