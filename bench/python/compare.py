@@ -8,7 +8,6 @@ All of them get the same requests from `starling bench`, over gRPC, on the same 
 import json
 import os
 import shutil
-import socket
 import statistics
 import subprocess
 import sys
@@ -20,6 +19,7 @@ from pathlib import Path
 from unittest import mock
 
 from node import Node
+from ports import free_port
 
 HERE = Path(__file__).resolve().parent
 MODEL = "score"
@@ -35,14 +35,6 @@ input [ { name: "x" data_type: TYPE_FP32 dims: [ 30 ] } ]
 output [ { name: "y" data_type: TYPE_FP32 dims: [ 1 ] } ]
 dynamic_batching { }
 """
-
-
-def free_ports():
-    bound = [socket.create_server(("127.0.0.1", 0)) for _ in range(2)]
-    ports = [server.getsockname()[1] for server in bound]
-    for server in bound:
-        server.close()
-    return ports
 
 
 def put_model(folder, adapter):
@@ -119,7 +111,7 @@ def main(starling, packages, is_quick):
         folder = Path(ending.enter_context(tempfile.TemporaryDirectory(prefix="starling-bench-")))
         servers = {}
         for name, begin in (("Triton", partial(start_triton, folder, packages)), ("KServe", partial(start_kserve, folder))):
-            http, grpc = free_ports()
+            http, grpc = free_port(), free_port()
             process = begin(http, grpc)
             ending.callback(process.wait)
             ending.callback(process.terminate)

@@ -20,8 +20,9 @@ import lightgbm
 import numpy as np
 from compare import POINTS, STARLING, TOLERANCE, measure
 from load import Request
+from ports import free_port
 from redis_server import Redis
-from servers import Launcher, Server, free_port
+from servers import Launcher, Server
 
 from node import Node
 

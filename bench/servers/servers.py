@@ -3,7 +3,6 @@
 import http.client
 import json
 import os
-import socket
 import subprocess
 import sys
 import tempfile
@@ -19,6 +18,7 @@ from typing import Any
 import models
 import psutil
 from load import Request
+from ports import free_port
 from scoring import Rows
 
 from node import MODELS, ROOT, Node
@@ -50,11 +50,6 @@ class Server:
     # Finds the probabilities of class 1 in a response.
     scores: Callable[[Any], Any] = lambda response: response
     settings: str = ""
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return int(listener.getsockname()[1])
 
 
 def end(process: Any) -> None:
@@ -111,7 +106,8 @@ class Launcher:
 
     def mlserver(self) -> list[Server]:
         def start(workers: int, batch_sizes: list[int]) -> int:
-            port, repository = free_port(), self.scratch / f"mlserver-{workers}"
+            port: int = free_port()
+            repository = self.scratch / f"mlserver-{workers}"
             for size in batch_sizes:
                 model = {"name": f"batch{size}", "implementation": "in_mlserver.Runtime"}
                 batching = {"max_batch_size": size, "max_batch_time": 0.005} if size > 1 else {}
