@@ -4,7 +4,7 @@
 bench: release release-tools ## Measure Starling beside a bare echo and a session loop (ONLY=tiny,mlp QUICK=1), or AGAINST=BINARY
 	target/release/starling-bench run --json $(CACHE)/bench.json $(if $(AGAINST),--against $(AGAINST)) \
 	    $(if $(ONLY),--only $(ONLY)) $(if $(filter-out 0,$(QUICK)),--quick)
-	$(if $(ONLY)$(AGAINST),,$(MAKE) bench-tables bench-jobs bench-streams bench-record bench-logging bench-page bench-routing bench-alerts bench-models bench-scaling bench-autoscaling bench-factors bench-json bench-quality bench-lookups bench-ranking bench-remote)
+	$(if $(ONLY)$(AGAINST),,$(MAKE) bench-tables bench-jobs bench-streams bench-record bench-forwarding bench-logging bench-page bench-routing bench-alerts bench-models bench-scaling bench-autoscaling bench-factors bench-json bench-quality bench-lookups bench-ranking bench-remote)
 
 .PHONY: bench-tables
 bench-tables: release packages-interop packages-polars ## Measure `starling run` beside scripts and a bare session of ONNX Runtime
@@ -115,10 +115,17 @@ bench-python: release packages-interop packages-triton ## Measure Python models 
 	    python3 bench/python/compare.py target/release/starling $(CACHE)/triton $(if $(filter-out 0,$(QUICK)),--quick)
 
 .PHONY: bench-servers
-bench-servers: release packages-interop packages-mlserver packages-bentoml packages-onnxmltools $(WRK) ## Measure three models beside FastAPI, MLServer, BentoML and MLflow's server (10 minutes; ONLY=pandas,fastapi BUSY=1)
+bench-servers: release packages-interop packages-mlserver packages-bentoml packages-onnxmltools $(WRK) ## Measure four models beside FastAPI, MLServer, BentoML and MLflow's server (13 minutes; ONLY=pandas,fastapi BUSY=1 AGAINST=BINARY)
 	STARLING_BIN=$(CURDIR)/target/release/starling WRK=$(WRK) PYTHONPATH=$(CACHE)/interop:$(CACHE)/onnxmltools:$(CURDIR)/tests/interop \
 	    python3 bench/servers/compare.py $(CACHE)/server-models $(if $(filter-out 0,$(QUICK)),--quick) \
-	    $(if $(ONLY),--only $(ONLY)) $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(filter-out 0,$(BUSY)),--busy)
+	    $(if $(ONLY),--only $(ONLY)) $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(filter-out 0,$(BUSY)),--busy) \
+	    $(if $(AGAINST),--against $(AGAINST))
+
+.PHONY: bench-forwarding
+bench-forwarding: release packages-interop $(WRK) ## Measure forwarded requests beside local ones, with and without a cluster secret (ROUNDS=11 AGAINST=BINARY)
+	STARLING_BIN=$(CURDIR)/target/release/starling WRK=$(WRK) PYTHONPATH=$(CACHE)/interop:tests/interop \
+	    python3 bench/servers/forwarding.py $(CACHE)/server-models $(if $(filter-out 0,$(QUICK)),--quick) \
+	    $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(AGAINST),--against $(AGAINST))
 
 .PHONY: bench-logging
 bench-logging: release packages-interop $(WRK) ## Measure the cost of inference logging for 23 columns, with the move into Parquet

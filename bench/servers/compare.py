@@ -1,6 +1,7 @@
 """Measures Starling beside FastAPI, MLServer, BentoML and MLflow's server, after checking that their predictions agree.
 
     make bench-servers        (QUICK=1: one short round; ONLY=pandas,fastapi,100x4; BUSY=1)
+    make bench-servers ONLY=pipeline,text,none AGAINST=BINARY        (beside another build of Starling)
 
 The servers and the load generator share all cores. The servers take turns in each round, and a ratio is the median of
 the rounds' ratios.
@@ -13,10 +14,12 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
+from unittest import mock
 
 import models
 import numpy as np
 import scoring
+from load import print_row, ratio_cells
 from servers import Launcher, Server, library_versions
 
 RIVALS = ["fastapi", "onnx", "mlserver", "bentoml", "mlflow"]
@@ -24,6 +27,9 @@ RIVALS = ["fastapi", "onnx", "mlserver", "bentoml", "mlflow"]
 POINTS = {"1x1": (1, 1), "1x32": (1, 32), "100x4": (100, 4)}
 STARLING, TWO_INSTANCES, LOADED_BUSY = "Starling", "Starling, `--instances 2`", "Starling, loaded while busy"
 NATIVE = "Starling, `--engine native`"
+AGAINST = "Starling, other build"
+# No rate may fall below this share of the other build's.
+AGAINST_TARGET = 0.95
 TARGETS = {
     ("pipeline", "100x4", STARLING, "FastAPI with ONNX Runtime"): 3.5,
     ("pipeline", "1x1", STARLING, "FastAPI with ONNX Runtime"): 2.6,
@@ -50,6 +56,9 @@ def check_predictions(servers: list[Server], folder: Path) -> None:
             found = server.scores(server.request(rows, connections).send())
             message = f"{server.name} differs from the library for {folder.name}"
             np.testing.assert_allclose(found, score(rows), rtol=0, atol=TOLERANCE, err_msg=message)
+        builds = [server for server in servers if server.name in (STARLING, AGAINST)]
+        if len({build.request(rows, connections).response_body() for build in builds}) > 1:
+            raise SystemExit(f"the two builds return different bodies for {count} rows of {folder.name}")
 
 
 def measure(servers: list[Server], model: str, point: str, rounds: int, seconds: int) -> dict[Server, list[float]]:
@@ -73,20 +82,23 @@ def report(model: str, point: str, rates: dict[Server, list[float]]) -> None:
         for ours in rates
         for other in rates
         if (ours.name == STARLING and not other.name.startswith(STARLING))
+        or (ours.name == STARLING and other.name == AGAINST)
         or (ours.name == TWO_INSTANCES and other.name == "FastAPI")
         or (ours.name in (LOADED_BUSY, NATIVE) and other.name == STARLING)
     ]
     for ours, other in pairs:
-        ratios = sorted(a / b if b else float("inf") for a, b in zip(rates[ours], rates[other], strict=True))
-        target = TARGETS.get((model, point, ours.name, other.name))
-        cells = [
+        target = AGAINST_TARGET if other.name == AGAINST else TARGETS.get((model, point, ours.name, other.name))
+        print_row(
             *(models.MODELS[model], *POINTS[point], ours.name, f"{median(rates[ours]):,.0f}"),
             other.name + (f" ({other.settings})" if other.settings else ""),
             f"{median(rates[other]):,.0f}",
-            f"{median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})",
-            f"≥ {target:g}{'' if median(ratios) >= target else ', **missed**'}" if target else "",
-        ]
-        print("|", " | ".join(map(str, cells)), "|", flush=True)
+            *ratio_cells(rates[ours], rates[other], target),
+        )
+
+
+def peak_memory(servers: list[Server]) -> str:
+    """The peak of each node's own process since its start, without its Python processes."""
+    return "; ".join(f"{server.name}: {server.node.peak_bytes() / 2**20:.1f} MiB" for server in servers if server.node)
 
 
 def main() -> None:
@@ -95,6 +107,7 @@ def main() -> None:
     parser.add_argument("folder", type=Path, help="keeps the trained models")
     parser.add_argument("--quick", action="store_true", help="one round of one second")
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--against", type=Path, metavar="BINARY", help="also measure this build of Starling")
     parser.add_argument("--busy", action="store_true", help="also measure a version that was loaded on a busy node")
     parser.add_argument(
         "--only", type=lambda text: text.split(","), default=[], help=f"some of {','.join(choices)}; `none`: no rival"
@@ -102,8 +115,8 @@ def main() -> None:
     options = parser.parse_args()
     if unknown := set(options.only) - {*choices, "none"}:
         parser.error(f"--only does not know {', '.join(unknown)}; it takes {', '.join(choices)} and none")
-    if "none" in options.only and "pandas" not in options.only and not options.busy:
-        parser.error("`--only none` leaves nothing to compare with; add pandas or --busy")
+    if "none" in options.only and "pandas" not in options.only and not options.busy and not options.against:
+        parser.error("`--only none` leaves nothing to compare with; add pandas, --busy or --against")
     rounds, seconds = (1, 1) if options.quick else (options.rounds, 2)
     # The servers are ended while the stack unwinds.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
@@ -115,10 +128,14 @@ def main() -> None:
     print(f"{len(os.sched_getaffinity(0))} cores, {rounds} × {seconds} s, {library_versions(dict(os.environ))}\n")
     print("| Model | Rows | Connections | Server | Requests/s | Compared with | Requests/s | Ratio | Target |")
     print("|---|--:|--:|---|--:|---|--:|---|---|", flush=True)
+    peaks = []
     for model in chosen(list(models.MODELS)):
         with ExitStack() as stack:
             launcher = Launcher(models.trained(model, options.folder.resolve()), stack)
             servers = [launcher.starling(STARLING)]
+            if options.against:
+                with mock.patch("node.BINARY", options.against.resolve()):
+                    servers.append(launcher.starling(AGAINST))
             if model == "pandas":
                 servers.append(launcher.starling(TWO_INSTANCES, "--instances", "2"))
                 servers.append(launcher.starling(NATIVE, "--engine", "native"))
@@ -129,6 +146,9 @@ def main() -> None:
             check_predictions(servers, launcher.folder)
             for point in chosen(list(POINTS)):
                 report(model, point, measure(servers, model, point, rounds, seconds))
+            peaks.append(f"- {models.MODELS[model]}. {peak_memory(servers)}")
+    if options.against:
+        print("\nPeak memory:", *peaks, sep="\n")
 
 
 if __name__ == "__main__":

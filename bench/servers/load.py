@@ -8,6 +8,7 @@ import subprocess
 import tempfile
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 WRK = Path(os.environ.get("WRK") or shutil.which("wrk") or Path(__file__).parents[2] / ".cache/debian/usr/bin/wrk")
@@ -32,6 +33,9 @@ class Request:
 
     def send(self) -> Any:
         """Send it once, and return the decoded response."""
+        return json.loads(self.response_body())
+
+    def response_body(self) -> bytes:
         connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=60)
         try:
             connection.request("POST", self.path, json.dumps(self.body), {"Content-Type": "application/json"})
@@ -41,7 +45,7 @@ class Request:
             connection.close()
         if response.status != 200:
             raise http.client.HTTPException(f"{self.path} returned {response.status}: {text[:500]!r}")
-        return json.loads(text)
+        return text
 
     def repeat(self, connections: int, seconds: int, may_fail: bool = False) -> tuple[int, float]:
         """Return the number of responses and the seconds that they took. Each connection waits for its response."""
@@ -65,3 +69,16 @@ class Request:
         # Requests that wrk has left behind would otherwise take CPU time from the next measurement.
         self.send()
         return responses / elapsed
+
+
+def ratio_cells(ours: list[float], others: list[float], target: float | None = None) -> tuple[str, str]:
+    """Format the median and range of the rounds' ratios, and the target."""
+    ratios = sorted(a / b if b else float("inf") for a, b in zip(ours, others, strict=True))
+    return (
+        f"{median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})",
+        f"≥ {target:g}{'' if median(ratios) >= target else ', **missed**'}" if target else "",
+    )
+
+
+def print_row(*cells: object) -> None:
+    print("|", " | ".join(map(str, cells)), "|", flush=True)

@@ -1,4 +1,4 @@
-"""Trains the three models that the servers are compared with, and makes rows for their requests."""
+"""Trains the models that the servers are compared with, and makes rows for their requests."""
 
 import shutil
 from pathlib import Path
@@ -9,7 +9,7 @@ import lightgbm
 import numpy as np
 import pandas as pd
 import xgboost
-from scoring import CATEGORIES, NUMBERS, Rows, with_features
+from scoring import CATEGORIES, NUMBERS, TEXT_MODELS, Rows, with_features
 from sklearn.compose import make_column_transformer
 from sklearn.feature_extraction.text import TfidfVectorizer
 from sklearn.impute import SimpleImputer
@@ -17,7 +17,12 @@ from sklearn.linear_model import LogisticRegression
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder, StandardScaler
 
-MODELS = {"pipeline": "compiled pipeline", "pandas": "pandas and LightGBM in `model.py`", "tfidf": "TF-IDF in Python"}
+MODELS = {
+    "pipeline": "compiled pipeline",
+    "pandas": "pandas and LightGBM in `model.py`",
+    "tfidf": "TF-IDF in Python",
+    "text": "compiled TF-IDF",
+}
 TREES = 300
 WORDS_PER_TEXT = 30
 MODEL_PY = """
@@ -36,7 +41,7 @@ def predict(rows):
 def examples(model: str, count: int, seed: int) -> tuple[Any, Any]:
     """Return a DataFrame of inputs and their labels."""
     random, effects = np.random.default_rng(seed), np.random.default_rng(0)
-    if model == "tfidf":
+    if model in TEXT_MODELS:
         words = random.zipf(1.2, (count, WORDS_PER_TEXT)) % 20_000
         frame = pd.DataFrame({"text": [" ".join(f"word{word}" for word in text) for text in words]})
         score = effects.standard_normal(20_000)[words].sum(axis=1)
@@ -71,7 +76,7 @@ def trained(model: str, cache: Path) -> Path:
 
 
 def fit(model: str, frame: Any, labels: Any) -> Any:
-    if model == "tfidf":
+    if model in TEXT_MODELS:
         return make_pipeline(TfidfVectorizer(), LogisticRegression()).fit(frame["text"], labels)
     if model == "pandas":
         return lightgbm.LGBMClassifier(n_estimators=TREES, verbose=-1, n_jobs=1).fit(with_features(frame), labels)

@@ -12,6 +12,8 @@ import pandas as pd
 NUMBERS = [f"f{index}" for index in range(20)]
 # The number of distinct values of each column.
 CATEGORIES = {"store": 50, "item": 150, "region": 20}
+# The same pipeline, which Starling runs in Python and compiled.
+TEXT_MODELS = ("tfidf", "text")
 
 Rows = list[dict[str, Any]]
 
@@ -30,7 +32,7 @@ def load(folder: Path) -> Callable[[Any], Any]:
     model = joblib.load(folder / "model.joblib")
 
     def predict(rows: Any) -> Any:
-        if folder.name == "tfidf":
+        if folder.name in TEXT_MODELS:
             inputs = [row["text"] for row in rows] if isinstance(rows, list) else rows["text"].tolist()
         else:
             frame = pd.DataFrame(rows) if isinstance(rows, list) else rows

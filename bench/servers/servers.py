@@ -50,6 +50,8 @@ class Server:
     # Finds the probabilities of class 1 in a response.
     scores: Callable[[Any], Any] = lambda response: response
     settings: str = ""
+    # Only Starling has one.
+    node: Any = None
 
 
 def end(process: Any) -> None:
@@ -80,12 +82,13 @@ class Launcher:
             if is_busy:
                 keep_busy(node, port, during_push)
             pushed = node.run("model", "push", model, source, *engine, *flags, limit_seconds=START_LIMIT_SECONDS)
-        if model == "pipeline" and "ready: native engine" not in pushed:
+        if model in ("pipeline", "text") and "ready: native engine" not in pushed:
             raise SystemExit(f"the pipeline was not compiled: {pushed}")
         return Server(
             name,
             lambda rows, _: Request(port, f"/v1/models/{model}:predict", rows),
             lambda response: [row["output"] if model == "pandas" else row["probabilities"][1] for row in response],
+            node=node,
         )
 
     def fastapi(self, name: str = "FastAPI", **environment: str) -> list[Server]:
