@@ -128,9 +128,10 @@ bench-forwarding: release packages-interop $(WRK) ## Measure forwarded requests 
 	    $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(AGAINST),--against $(AGAINST))
 
 .PHONY: bench-logging
-bench-logging: release packages-interop $(WRK) ## Measure the cost of inference logging for 23 columns, with the move into Parquet
+bench-logging: release packages-interop $(WRK) ## Measure the cost of inference logging for 23 columns, with the move into Parquet (ONLY=rate or latency, LATENCY_SECONDS=180)
 	STARLING_BIN=$(CURDIR)/target/release/starling WRK=$(WRK) PYTHONPATH=$(CACHE)/interop:tests/interop \
-	    python3 bench/servers/logging_cost.py $(CACHE)/server-models $(if $(filter-out 0,$(QUICK)),--quick)
+	    python3 bench/servers/logging_cost.py $(CACHE)/server-models $(if $(filter-out 0,$(QUICK)),--quick) \
+	    $(if $(ONLY),--only $(ONLY)) $(if $(LATENCY_SECONDS),--latency-seconds $(LATENCY_SECONDS))
 
 # oneDAL installs its modules and libraries below lib/.
 .PHONY: bench-trees

@@ -1,30 +1,50 @@
 """Measures the cost of inference logging for single rows of the 23-column pipeline, with the move into Parquet.
 
-    make bench-logging        (QUICK=1: one short round)
+    make bench-logging        (QUICK=1: one short round; LATENCY_SECONDS=180)
 
 A node moves its journal into the tables once a minute, which a short round would miss, and also before each query.
 Here the timer is off, and each round with logging starts with a query. The node thus moves the rows of the previous
 round while it serves this one. If the move outlasts the load, the round lasts until the move has ended.
+
+A second node keeps its timer. `starling bench` sends it requests on a schedule, at half the highest rate that it reaches
+with logging, and measures their latency without logging and then with it.
 """
 
 import argparse
+import json
 import os
 import signal
 import sys
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 from statistics import median
 from typing import Any
 
 import models
-from load import Request
+from load import Request, print_row, ratio_cells
 from servers import cpu_seconds
 
-from node import Node
+from node import HANG_SECONDS, Node
 
 CONNECTIONS = 32
 TARGET = 0.85
+ADDED_P99_TARGET_MS = 2
+
+
+@contextmanager
+def serving(file: Path, *flags: str) -> Iterator[Any]:
+    """A node that serves the pipeline twice, as `plain` and as `logged`."""
+    node = Node("--log-level", "error", *flags)
+    try:
+        for name in "plain", "logged":
+            node.run("model", "push", name, file)
+        node.apply("Capture", "logged", {})
+        yield node
+    finally:
+        node.stop()
 
 
 def move_journal(node: Any) -> None:
@@ -44,12 +64,9 @@ def one_round(node: Any, request: Request, seconds: int, is_logged: bool) -> tup
     return responses, responses / elapsed, (cpu_seconds(node.process_id()) - cpu_before) / responses * 1e6
 
 
-def measure(node: Any, file: Path, rounds: int, seconds: int) -> None:
+def measure_rate(node: Any, rounds: int, seconds: int) -> None:
     port, rows = int(node.rest.rsplit(":", 1)[1]), models.request_rows("pipeline", 1)
     requests = {name: Request(port, f"/v1/models/{name}:predict", rows) for name in ["plain", "logged"]}
-    for name in requests:
-        node.run("model", "push", name, file)
-    node.apply("Capture", "logged", {})
     if requests["plain"].send() != requests["logged"].send():
         raise SystemExit("logging has changed the prediction")
     # Creates the table, and leaves a journal for the first round to move.
@@ -69,12 +86,10 @@ def measure(node: Any, file: Path, rounds: int, seconds: int) -> None:
     if (stored := node.query("SELECT count(*) AS count FROM logged")[0]["count"]) < sent:
         raise SystemExit(f"the inference log has only {stored:,} of {sent:,} predictions")
 
-    ratios = sorted(on[1] / off[1] for on, off in zip(results["logged"], results["plain"], strict=True))
     print(
         "| Inference logging | Requests/s | CPU time of the node per request | Ratio | Target |\n|---|--:|--:|---|---|"
     )
-    ratio = f"{median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})"
-    target = f"≥ {TARGET}{'' if median(ratios) >= TARGET else ', **missed**'}"
+    ratio, target = ratio_cells([on[1] for on in results["logged"]], [off[1] for off in results["plain"]], TARGET)
     for name, title, end in [
         ("plain", "off", "|"),
         ("logged", "on, with the move into Parquet", f"{ratio} | {target}"),
@@ -84,19 +99,46 @@ def measure(node: Any, file: Path, rounds: int, seconds: int) -> None:
     print(f"\nOn an idle node, the move took {move_microseconds:.0f} µs of CPU time per row. No row is missing.")
 
 
+def measure_latency(node: Any, seconds: int) -> None:
+    row = node.data.with_name("row.json")
+    row.write_text(json.dumps(models.request_rows("pipeline", 1)))
+
+    def load(name: str, duration: int, *flags: object) -> Any:
+        command = ["bench", name, "--input", row, "--duration", f"{duration}s", *flags, "-o", "json"]
+        return json.loads(node.run(*command, limit_seconds=duration + HANG_SECONDS))["measurements"][0]
+
+    rate = round(load("logged", min(seconds, 5), "--clients", CONNECTIONS)["requests_per_second"] / 2)
+    # Otherwise these rows would be moved during the measurement without logging.
+    move_journal(node)
+    print(f"\n{rate:,} requests/s over gRPC, for {seconds} s each:\n")
+    print("| Inference logging | Median | p99 | p99.9 | Failed |\n|---|--:|--:|--:|--:|")
+    p99_ms = {}
+    for name, title in ("plain", "off"), ("logged", "on"):
+        measured = load(name, seconds, "--rate", rate)
+        p99_ms[name] = measured["latency"]["p99_us"] / 1_000
+        cells = [f"{measured['latency'][key] / 1_000:.2f} ms" for key in ("p50_us", "p99_us", "p999_us")]
+        print_row(title, *cells, measured["failed"])
+    added = p99_ms["logged"] - p99_ms["plain"]
+    verdict = "" if added <= ADDED_P99_TARGET_MS else ", **missed**"
+    print(f"\nLogging adds {added:.2f} ms to p99 (target ≤ {ADDED_P99_TARGET_MS} ms{verdict}).")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("folder", type=Path, help="keeps the trained model")
     parser.add_argument("--quick", action="store_true", help="one round of two seconds")
+    parser.add_argument("--only", choices=["rate", "latency"])
+    parser.add_argument("--latency-seconds", type=int, default=180, help="for each of logging off and on")
     options = parser.parse_args()
     file = models.trained("pipeline", options.folder) / "model.joblib"
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     os.environ["STARLING_PYTHON_ENV"] = "PYTHONPATH"
-    node = Node("--log-level", "error", "--record-interval", "1h")
-    try:
-        measure(node, file, *((1, 2) if options.quick else (11, 5)))
-    finally:
-        node.stop()
+    if options.only != "latency":
+        with serving(file, "--record-interval", "1h") as node:
+            measure_rate(node, *((1, 2) if options.quick else (11, 5)))
+    if options.only != "rate":
+        with serving(file) as node:
+            measure_latency(node, 2 if options.quick else options.latency_seconds)
 
 
 if __name__ == "__main__":
