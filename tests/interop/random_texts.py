@@ -20,6 +20,9 @@ PATTERNS = [
     r"\d+(?:\.\d+)?|\w+(?:-\w+)*|[^\w\s]",
     r"\B.{2,3}?|\S",
     r"(?s:.)(\w{1,4})?",
+    r"\b\w+\b",
+    # It is stored with the same text as the default pattern, but with a third class of characters.
+    r"\b\d\d+\b",
 ]
 # Parts from which further patterns are composed.
 ATOMS = [r"\w", r"\W", r"\d", r"\S", r"\s", ".", "[a-m]", "[^e]", "(?i:s)", "σ", "[α-ω]", r"(?a:\w)", "(?:th|t|e)"]

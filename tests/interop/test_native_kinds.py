@@ -10,6 +10,7 @@ import pandas as pd
 import random_pipelines
 import random_steps
 import random_texts
+import runner_package  # noqa: F401 - it extends the path
 import xgboost
 from feature_engine import encoding, imputation, outliers, selection, transformation
 from native_cases import BINARY, COMPLETE, COUNT, MIXED, NAMES, NUMBER, NUMBERS, TABLE, NativeTest, outputs_of
@@ -17,6 +18,7 @@ from sampling import sampled
 from sklearn import compose, decomposition, ensemble, linear_model, neighbors, pipeline, preprocessing
 from sklearn.base import clone
 from sklearn.feature_extraction.text import CountVectorizer
+from starling_runner.export import export_pattern
 
 NATIVE = "native engine (equal to scikit-learn on "
 
@@ -63,6 +65,20 @@ class Kinds(KindTest):
         texts = random_texts.texts(1, 2 * COUNT)
         # The terms of the last text are counted in several parts.
         self.assert_terms_are_equal(random_texts.vectorizer(3), texts, [*texts, " ".join(texts) * 4])
+
+    def test_patterns_that_the_engine_recognises_by_their_stored_text(self):
+        """With the classes 0 and 0x61, it finds their words without a regular expression."""
+        long_words, all_words = r"\b[\x61](?:[\x61]){1,}\b", r"\b(?:[\x61]){1,}\b"
+        texts = [*random_texts.texts(3, 2 * COUNT), "a42 42a x_42 é42 42", "I", "it", " "]
+        for pattern, stored, classes in [
+            (CountVectorizer().token_pattern, long_words, {0, 0x61}),
+            (r"(?a)\b\w+\b", all_words, {0, 0x61}),
+            (r"\b\d\d+\b", long_words, {0, 0x61, 0x62}),
+        ]:
+            with self.subTest(pattern):
+                text, table = export_pattern.rewritten(pattern)
+                self.assertEqual((text, set(table["classes"])), (stored, classes))
+                self.assert_terms_are_equal(CountVectorizer(token_pattern=pattern, stop_words=["the"]), texts)
 
     def test_text_that_only_python_can_split_stays_there(self):
         texts = random_texts.texts(2, COUNT)
