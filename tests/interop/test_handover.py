@@ -17,6 +17,7 @@ from pathlib import Path
 import onnx_file
 import pyarrow.parquet
 from sampling import not_in_sample
+from small_disk import CAN_MOUNT, SmallDisk
 
 from node import BINARY, Node, contents_under, eventually
 
@@ -35,8 +36,8 @@ class Cluster(unittest.TestCase):
         deployer.apply("Model", "m", LOGGED)
         return list(self.nodes)
 
-    def join(self, *flags):
-        node = Node(*self.flags, *flags, *(["--join", self.nodes[-1].peer] if self.nodes else []))
+    def join(self, *flags, data=None):
+        node = Node(*self.flags, *flags, *(["--join", self.nodes[-1].peer] if self.nodes else []), data=data)
         self.addCleanup(node.stop)
         self.nodes.append(node)
         return node
@@ -218,6 +219,94 @@ class Losses(Cluster):
         self.assertTrue(
             re.search(rf"before \S+ may be missing, because node {killed.node_id()}", " ".join(notes.split())), notes
         )
+
+
+@unittest.skipUnless(CAN_MOUNT, "only root can make a small disk")
+class SmallDisks(Cluster):
+    def setUp(self):
+        self.disks = {}
+
+    def join(self, *flags):
+        disk = self.enterContext(SmallDisk())
+        node = super().join(*flags, data=disk.folder / "data")
+        self.addCleanup(node.kill)
+        self.disks[node] = disk
+        return node
+
+    def copied_files(self, holder, node):
+        return list(contents_under(holder.data / f"record/copies/{node.node_id()}", "*.parquet"))
+
+    def test_a_query_copies_nothing_unless_all_of_it_leaves_the_journal_its_space(self):
+        small, other = self.begin(2)
+        small.apply("Model", "m", {"capture": {"audit": "required"}})
+        self.log_on(small)
+        self.assertEqual(self.ask(small), (self.logged, ""))
+        self.log_on(other)
+        # Each of these files would fit into the 6 MiB above twice the reserve, but not all of them.
+        self.ask(other)
+        for number in range(3):
+            (other.data / f"record/tables/m/unreferenced-{number}.parquet").write_bytes(bytes(3 << 20))
+        self.disks[small].shrink(free_reserves=2.25)
+        rows, notes = self.ask(small)
+        self.assertEqual((rows, self.copied_files(small, other)), (self.logged[:1], []))
+        self.assertRegex(" ".join(notes.split()), f"what is new on node {other.node_id()} is missing: .*disk")
+        self.log_on(small)
+        small.run("status", "--wait")
+
+        self.disks[small].enlarge()
+        self.assertEqual(self.ask(small), (self.logged, ""))
+        self.disks[small].shrink(free_reserves=1.8)
+        self.assertEqual(self.ask(small), (self.logged, ""), "a complete copy needs no more space")
+        # After a restart, the Delta log is fetched again, but only replaces itself.
+        other.kill()
+        other.start_again()
+        small.run("status", "--wait")
+        eventually("the copy is still complete", lambda: self.ask(small) == (self.logged, ""))
+
+    def test_a_filling_disk_loses_the_copy_of_a_restarted_node_and_keeps_that_of_a_removed_one(self):
+        small, removed = self.begin(2)
+        self.log_on(removed)
+        self.assert_removed_without_loss(self.remove(removed, "--if-safe"))
+        self.log_on(restarted := self.join())
+        restarted.end()
+        self.assertTrue(self.copied_files(small, restarted))
+        self.disks[small].shrink(free_reserves=1.3)
+        self.assertEqual(self.ask(small)[0], self.logged, "the stopped node may never return")
+        restarted.start_again()
+        eventually("the spare copy is deleted", lambda: not self.copied_files(small, restarted))
+        self.assertTrue(self.copied_files(small, removed))
+        self.disks[small].enlarge()
+        eventually("a query copies it again", lambda: self.ask(small) == (self.logged, ""))
+
+    def test_a_handover_goes_to_the_member_that_has_space(self):
+        *full, leaving = self.begin(3)
+        self.log_on(leaving)
+        for node in full:
+            self.disks[node].shrink(free_reserves=1.9)
+        refused = self.remove(leaving, "--if-safe")
+        self.assertEqual(refused.returncode, 5, refused.stderr)
+        for text in ["record_place", *(f"node {node.node_id()}" for node in full)]:
+            self.assertIn(text, " ".join(refused.stderr.split()))
+        self.log_on(leaving)
+
+        new = self.join()
+        leaving.run("status", "--wait")
+        self.assert_removed_without_loss(self.remove(leaving, "--if-safe"))
+        self.assertEqual([bool(self.copied_files(node, leaving)) for node in (*full, new)], [False, False, True])
+        self.assertEqual(self.ask(new), (self.logged, ""))
+
+    def test_a_spare_copy_gives_way_to_a_handover(self):
+        custodian, full, leaving = self.begin(3)
+        self.log_on(full)
+        self.ask(full)
+        (full.data / "record/tables/m/unreferenced.parquet").write_bytes(bytes(12 << 20))
+        self.ask(custodian)
+        self.assertTrue(self.copied_files(custodian, full))
+        self.log_on(leaving)
+        for node in (custodian, full):
+            self.disks[node].shrink(free_reserves=1.8)
+        self.assert_removed_without_loss(self.remove(leaving, "--if-safe"))
+        self.assertEqual([bool(self.copied_files(custodian, node)) for node in (full, leaving)], [False, True])
 
 
 class OlderDisks(Cluster):
