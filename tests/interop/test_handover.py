@@ -362,6 +362,50 @@ class OlderDisks(Cluster):
         self.assertEqual(rows, self.logged[:2])
         self.assertIn("rows that were forgotten in that time may be back", notes)
 
+    def run_a_clone(self, logs):
+        """A clone of a snapshot replaces its original, and hands over when it stops. The original then returns."""
+        first, second, original = self.begin(3)
+        self.log_on(original)
+        self.complete_answer(original)
+        snapshot = self.snapshot(original)
+        self.log_on(original)
+        # A query on the node itself writes its tables, and leaves no copy of them elsewhere.
+        own_rows, _ = self.complete_answer(original)
+        self.assertEqual(own_rows, self.logged)
+        self.addCleanup((clone := Node(*self.flags, data=snapshot)).stop)
+        eventually("the original ends", lambda: not original.is_running())
+        # The clone's table gets more commits than that of the original.
+        for _ in range(2 * logs):
+            self.log_on(clone)
+            self.complete_answer(clone)
+        self.assertNotIn(own_rows[1], self.complete_answer(first)[0])
+        clone.end()
+        original.start_again()
+        for node in (original, first, second):
+            rows, notes = self.complete_answer(node)
+            self.assertEqual(rows, own_rows)
+            self.assertIn("may be missing", notes)
+        self.assertEqual(self.ask(first, "SELECT count(*) FROM labels")[0], [len(own_rows)])
+
+    def test_the_original_keeps_its_newer_rows_after_an_idle_clone(self):
+        self.run_a_clone(logs=False)
+
+    def test_the_original_keeps_its_newer_rows_after_a_clone_that_has_logged(self):
+        self.run_a_clone(logs=True)
+
+    def test_an_older_snapshot_and_then_a_newer_one_both_take_all_copied_rows_back(self):
+        first, _, restored = self.begin(3)
+        snapshots = []
+        for _ in range(2):
+            self.log_on(restored)
+            self.complete_answer(restored)
+            snapshots.append(self.snapshot(restored))
+        for snapshot in snapshots:
+            self.log_on(restored)
+            self.assertEqual(self.complete_answer(first)[0], self.logged)
+            self.restore(restored, snapshot)
+            self.assertEqual(self.complete_answer(restored)[0], self.logged)
+
     @not_in_sample
     def test_an_older_disk_that_starts_twice_before_the_others_gets_its_note(self):
         *others, restored = self.begin(3, interval="1s")
