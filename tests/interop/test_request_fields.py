@@ -4,6 +4,7 @@ import collections
 import contextlib
 import json
 import os
+import signal
 import subprocess
 import tempfile
 import threading
@@ -233,6 +234,95 @@ class DifferentInputs(unittest.TestCase):
             self.assertEqual(command(*split)[0], 0)
             eventually("both answer", lambda: caller.scores[3] and caller.scores[7])
         self.assertEqual(caller.failures, [])
+
+
+class Rollbacks(unittest.TestCase):
+    """`v1` needs `tenure`, which callers may stop sending once `v2` has all traffic."""
+
+    def release(self, model):
+        create(model, {"v1": NEW, "v2": OLD})
+        self.route(model, "v2=100")
+
+    def route(self, model, *arguments):
+        first.run("route", "set", model, *arguments)
+        wait_for_both_nodes()
+
+    def assert_refused(self, *arguments, reason=r"\d+ of \d+ requests lacked 'tenure'"):
+        code, output = command(*arguments)
+        self.assertEqual(code, 5, output)
+        self.assertRegex(" ".join(output.split()), f"{reason}.*--allow-unavailable")
+
+    def printed(self, *arguments):
+        return " ".join(first.run(*arguments).split())
+
+    def test_a_target_that_callers_have_left_behind_is_reported_and_needs_the_flag(self):
+        create("behind", {"v1": NEW, "v2": OLD})
+        with traffic("behind", NEW) as caller:
+            self.assertEqual(canary("behind")[0], 0)
+            first.run("rollout", "promote", "behind", "--full")
+            first.run("rollout", "status", "behind", "--wait")
+            wait_for_both_nodes()
+            self.assertIn("v1 is loaded", self.printed("describe", "model", "behind"))
+            caller.fields = OLD
+            slowly("it is a finding", lambda: "rollbackUnavailable version behind v1" in self.printed("status"))
+            self.assertRegex(self.printed("describe", "model", "behind"), "v1 is lost: .*lacked 'tenure'.*delet")
+            self.assert_refused("rollout", "undo", "behind")
+            self.assert_refused("route", "set", "behind", "v1=100")
+        self.assertEqual(caller.failures, [])
+        with traffic("behind", OLD) as caller:
+            first.run("rollout", "undo", "behind", "--allow-unavailable")
+            self.assertIn("tenure", eventually("v1 has the traffic", lambda: caller.failures)[0])
+
+    def test_either_flag_forces_a_route(self):
+        for model, flag in ("allowed", "--allow-unavailable"), ("forced", "--force"):
+            self.release(model)
+            with self.subTest(flag), traffic(model, OLD):
+                self.assert_refused("route", "set", model, "v1=100")
+                self.route(model, "v1=100", flag)
+                self.assertEqual(predict(second, model, NEW), (200, {"score": [7]}))
+
+    def test_neither_a_stray_request_nor_the_lack_of_requests_blocks_a_rollback(self):
+        for model, requests in ("stray", [OLD] + [NEW] * 120), ("unused", []):
+            with self.subTest(model):
+                self.release(model)
+                for fields in requests:
+                    self.assertEqual(predict(second, model, fields), (200, {"score": [3]}))
+                self.assertIn("v1 is loaded", self.printed("describe", "model", model))
+                self.route(model, "v1=100")
+                self.assertEqual(predict(second, model, NEW), (200, {"score": [7]}))
+
+    def test_a_switch_to_a_newer_version_is_not_refused(self):
+        create("planned", {"v1": OLD, "v2": NEW})
+        with traffic("planned", OLD):
+            self.route("planned", "v2=100")
+        self.assertEqual(predict(second, "planned", NEW), (200, {"score": [7]}))
+
+    def test_a_node_that_does_not_report_its_requests_blocks_no_rollback(self):
+        self.release("unreported")
+        paused = Node("--non-voting", "--join", first.peer)
+        self.addCleanup(paused.stop)
+        # An orderly stop removes it from the cluster.
+        self.addCleanup(paused.end)
+        slowly(
+            "its requests count",
+            lambda: (
+                predict(paused, "unreported", OLD) and "v1 is lost" in self.printed("describe", "model", "unreported")
+            ),
+        )
+        paused.signal(signal.SIGSTOP)
+        self.addCleanup(paused.signal, signal.SIGCONT)
+        self.route("unreported", "v1=100")
+        self.assertEqual(predict(second, "unreported", NEW), (200, {"score": [7]}))
+
+    def test_a_matrix_with_other_columns_blocks_it_only_if_callers_send_the_matrix(self):
+        for model in "named", "matrix":
+            for label, columns in ("v1", "age,income"), ("v2", "income,age"):
+                first.serve(model, label, identity([("x", "y", "FP32", [-1, 2])]), "--columns", columns)
+        self.assertEqual(predict(first, "named", OLD), (200, {"y": [2, 1]}))
+        self.route("named", "v1=100")
+        self.assertEqual(predict(first, "named", OLD), (200, {"y": [1, 2]}))
+        self.assertEqual(first.post("/v1/models/matrix:predict", {"instances": [[2, 1]]})[0], 200)
+        self.assert_refused("route", "set", "matrix", "v1=100", reason="other columns in the matrix 'x', which 1 of 1")
 
 
 class PassThrough(unittest.TestCase):
