@@ -452,7 +452,18 @@ class Apply(LookupTest):
                 break
         self.assertEqual(process.returncode, 0, printed)
         self.assertEqual(predict("killed", "c-17"), (3041, None))
+        self.assertTrue(is_bound("killed", "income"))
+        first.run("model", "delete", "killed", "--version", "v1")
+        succeed(apply(model("killed", REPLACED_BINDINGS, {"v2": REPLACING["v2"]}, route={"v2": 100})))
         self.assertFalse(is_bound("killed", "income"))
+
+    def test_the_rollback_target_keeps_its_bindings(self):
+        succeed(apply(model("undone", BINDINGS)))
+        output = succeed(apply(model("undone", REPLACED_BINDINGS, {"v2": REPLACING["v2"]}, route={"v2": 100})))
+        self.assertRegex(" ".join(output.split()), "'income' is an input of v1.* rollback")
+        self.assertEqual(predict("undone", "c-17"), (3041, None))
+        succeed(command("route", "set", "undone", "v1=100"))
+        self.assertEqual([predict("undone", "c-17", node) for node in (first, second)], [(541, None)] * 2)
 
     def test_a_dropped_binding_stays_until_the_traffic_has_moved(self):
         succeed(apply(model("replaced", BINDINGS)))
@@ -465,7 +476,12 @@ class Apply(LookupTest):
 
         first.run("rollout", "promote", "replaced", "--full")
         eventually("v2 is promoted", lambda: ", promoted," in rollout_after_requests("replaced", "c-17"))
-        self.assertNotIn("warning", succeed(apply(*release)))
+        self.assertIn("rollback", succeed(apply(*release)))
+        self.assertTrue(is_bound("replaced", "income"))
+
+        # After the next release, v2 is the rollback target.
+        first.serve("replaced", "v3", sum_of(*reversed(REPLACING["v2"])))
+        self.assertNotIn("warning", succeed(apply(release[0])))
         self.assertFalse(is_bound("replaced", "income"))
         self.assertEqual(predict("replaced", "c-17"), (3041, None))
 

@@ -147,6 +147,34 @@ class Command(ReleaseTest):
         return self.node.attempt("apply", "-f", "-", text=json.dumps(manifest))
 
 
+class FinishedRollouts(ReleaseTest):
+    def test_the_manifest_still_applies_without_the_quality_settings_and_versions_that_it_needed(self):
+        node = self.start()
+        for operator in "Identity", "Abs":
+            node.run("model", "push", "m", self.onnx(operator))
+        node.apply("Model", "m", {"capture": {}, "quality": {"labels": "feedback", "score": "score"}})
+        gates = [{"quality": {"metric": "auc", "notWorseThan": 0.1}}]
+        spec = {"model": "m", "from": "v1", "to": "v2", "gates": gates, **HELD}
+
+        def apply(name="to-v2", **changes):
+            manifest = {"apiVersion": "starling/v1", "kind": "Rollout", "metadata": {"name": name}}
+            text = json.dumps(manifest | {"spec": spec | changes})
+            return node.attempt("apply", "-f", "-", text=text)
+
+        node.apply("Rollout", "to-v2", spec)
+        node.run("rollout", "abort", "to-v2")
+        self.assert_ends(node.attempt("rollout", "status", "to-v2", "--wait"), 7)
+        node.run("delete", "quality", "m")
+        self.assert_ends(apply(), 0, "nothing changed")
+
+        node.serve("m", "v3", self.onnx("Neg"))
+        for label in "v1", "v2":
+            node.run("model", "delete", "m", "--version", label)
+        self.assert_ends(apply(), 0, "nothing changed")
+        self.assert_ends(apply(gates=[]), 5, "to-v2")
+        self.assert_ends(apply("another"), 4, "has no version")
+
+
 class EveryWeek(ReleaseTest):
     imported = ("pandas", "sklearn.linear_model", "xgboost", "lightgbm")
 
