@@ -449,7 +449,10 @@ class OlderDisks(Cluster):
             node.start_again()
         self.log_on(self.nodes[0])
         for node in self.nodes:
-            self.assertEqual(self.complete_answer(node), (self.logged, ""))
+            rows, notes = self.complete_answer(node)
+            self.assertEqual(rows, self.logged)
+            # The old cluster may have logged between the folders' last change and the restore.
+            self.assertRegex(notes, r"between \S+ and \S+ may be missing")
         # The backup does not know the node that has made this prediction.
         [decision], _ = self.ask(node, f"SELECT decision FROM m WHERE kept.who = '{self.logged[1]}'")
         node.post("/v1/feedback", {"decision": decision, "label": "late"})

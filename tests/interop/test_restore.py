@@ -3,6 +3,7 @@
 import base64
 import hmac
 import json
+import shutil
 import tarfile
 import tempfile
 import unittest
@@ -23,8 +24,8 @@ class Restore(unittest.TestCase):
         for name in ("log", "lake/in"):
             (self.folder / name).mkdir(parents=True)
 
-    def start(self, *flags):
-        node = Node(*self.flags, *flags)
+    def start(self, *flags, data=None):
+        node = Node(*self.flags, *flags, data=data)
         self.addCleanup(node.stop)
         return node
 
@@ -108,6 +109,39 @@ class Restore(unittest.TestCase):
         self.assertEqual(copies[0].query(counts), [{"n": 10, "ids": 10, "people": 2}])
         self.assertEqual(self.forget(copies[1], "ada"), 5)
         self.assertEqual(copies[0].query(counts), [{"n": 5, "ids": 5, "people": 1}])
+
+    def test_the_recovery_from_a_lost_quorum_keeps_the_rows_of_the_survivor_and_names_the_loss(self):
+        """Follows the guide."""
+        self.flags = ["--record-interval", "1h", "--shutdown-grace", "5s"]
+        first = self.start()
+        self.serve(first)
+        second, survivor = (self.start("--join", first.peer) for _ in range(2))
+        eventually("all vote", lambda: "learner" not in survivor.run("get", "nodes"))
+        for node in (first, second, survivor):
+            self.predict(node, "copied")
+        survivor.query("SELECT count(*) FROM sum")
+        for node in (first, second):
+            self.predict(node, "lost")
+            node.kill()
+        self.predict(survivor, "during the outage")
+        survivor.run("cluster", "backup", self.backup, "--allow-missing")
+        survivor.end()
+
+        (record := self.folder / "new/record").mkdir(parents=True)
+        for name in ("tables", "copies"):
+            shutil.move(survivor.data / "record" / name, record)
+        restored = self.start("--restore", self.backup, data=record.parent)
+        joined = self.start("--join", restored.peer)
+        without_folders = self.start("--restore", self.backup)
+        for node, count, period in [
+            (restored, 5, r"between \S+ and"),
+            (joined, 6, r"between \S+ and"),
+            (without_folders, 1, "before"),
+        ]:
+            self.predict(node, "afterwards")
+            done = node.attempt("query", "SELECT count(*) AS n FROM sum", "-o", "json")
+            self.assertEqual(json.loads(done.stdout), [{"n": count}], done.stderr)
+            self.assertRegex(" ".join(done.stderr.split()), rf"{period} \S+ may be missing, .*{second.node_id()}")
 
     def test_feedback_for_a_model_that_the_backup_lacks_is_stored_under_no_other(self):
         def serve(node, name):
