@@ -39,7 +39,8 @@ class Node:
         self.data = data or folder / "data"
         self._leaves_nothing = data is None and log is None
         self._ready_file = folder / "ready.json"
-        ports = [flag for name in ("rest", "grpc", "metrics", "peer") for flag in (f"--{name}-port", "0")]
+        unset = [name for name in ("rest", "grpc", "metrics", "peer") if f"--{name}-port" not in flags]
+        ports = [flag for name in unset for flag in (f"--{name}-port", "0")]
         self._command = [BINARY, "serve", "--data-dir", self.data, "--ready-file", self._ready_file, *ports, *flags]
         self._starts_alone = starts_alone
         self._start_seconds = start_seconds
