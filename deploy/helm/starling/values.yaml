@@ -51,7 +51,8 @@ resources:
   limits: { cpu: 1, memory: 2Gi }
 runtimeClassName: ""
 
-# Keys of docs/reference/configuration.md for all nodes, such as `record_place: s3://lake/predictions`.
+# Keys of docs/reference/configuration.md for all nodes. If models log their predictions, use object storage, such as
+# `record_place: s3://lake/predictions`. Nodes then copy no tables to each other's volumes.
 config:
   host: 0.0.0.0
   # Longer than the defaults, because pods on shared machines can stall.

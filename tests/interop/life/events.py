@@ -302,15 +302,15 @@ def retire(world, draw, way):
 def replace(world, _, draw):
     """As the guide says."""
     world.start_node()
-    checks.clean_status(world)
-    return retire(world, draw, "stopped")
+    world.run("status", "--wait", "--timeout", f"{checks.QUIET_SECONDS}s", node=world.nodes[-1])
+    return retire(world, draw, "running")
 
 
 def scale_in(world, _, draw):
     if len(world.nodes) == NODES_AT_FIRST:
         world.start_node()
     checks.clean_status(world)
-    return retire(world, draw, draw.choice(["running", "running", "drained", "drained and stopped"]))
+    return retire(world, draw, draw.choice(["stopped", "stopped", "drained", "drained and stopped"]))
 
 
 def kill_and_join(world, _, draw):
