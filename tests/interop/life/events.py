@@ -24,7 +24,7 @@ TEMPLATE = {
 # The manual lets a kill lose the log rows of the last 10 ms. A busy machine stretches those.
 LOSS_SECONDS = 1
 REJECTED, ROLLED_BACK = 5, 7
-REMOVALS = ("replace", "scale_in", "kill_and_join")
+REMOVALS = ("replace", "scale_in", "kill_and_join", "small_disks")
 
 
 def create(world, model, draw):
@@ -268,9 +268,9 @@ def join(world, _, draw):
     return world.nodes[-1].data.name
 
 
-def take_node(world, draw):
+def take_node(world, draw, among=None):
     """Chooses a node that callers stop using, and has it log rows that no query has copied."""
-    node = draw.choice(world.nodes)
+    node = draw.choice(among or world.nodes)
     for model in world.models.values():
         traffic.by_json(world, model, node, draw)
     world.nodes.remove(node)
@@ -286,8 +286,8 @@ def remove(world, node, draw):
     return done.stderr
 
 
-def retire(world, draw, way):
-    node = take_node(world, draw)
+def retire(world, draw, way, among=None):
+    node = take_node(world, draw, among)
     with under_traffic(world, list(world.models.values()), draw, may_repeat=True):
         if "drained" in way:
             world.run("node", "drain", node.node_id())
@@ -303,7 +303,7 @@ def replace(world, _, draw):
     """As the guide says."""
     world.start_node()
     world.run("status", "--wait", "--timeout", f"{checks.QUIET_SECONDS}s", node=world.nodes[-1])
-    return retire(world, draw, "running")
+    return retire(world, draw, "running", among=world.nodes[:-1])
 
 
 def scale_in(world, _, draw):
@@ -335,6 +335,21 @@ def kill_and_join(world, _, draw):
     return f"{node.data.name} {'in' if is_caught else 'outside'} a transaction, and a join after {pause:.0f} s"
 
 
+def small_disks(world, model, draw):
+    """No disk has space for a copy, except that of a new node."""
+    if not world.disks:
+        return None
+    for disk in world.disks:
+        disk.shrink(free_reserves=1.95)
+    restarted = restart(world, model, draw)
+    replaced = replace(world, model, draw)
+    for node in world.nodes:
+        traffic.by_json(world, model, node, draw)
+    for disk in world.disks:
+        disk.enlarge()
+    return f"restarted {restarted}, and replaced {replaced}"
+
+
 def job(world, model, draw):
     return traffic.by_job(world, model, draw.choice(world.nodes), draw)
 
@@ -363,7 +378,7 @@ def weeks(world, *_):
 
 EVENTS = {it.__name__: it for it in (push, release, apply, route, rollback, delete, recreate, forget)}
 EVENTS |= {it.__name__: it for it in (restart, kill, join, replace, scale_in, kill_and_join, job, audit, weeks)}
-EVENTS |= {it.__name__: it for it in (go_back_without_index, go_back_without_memory)}
+EVENTS |= {it.__name__: it for it in (go_back_without_index, go_back_without_memory, small_disks)}
 
 
 def between_events(world, event, draw):

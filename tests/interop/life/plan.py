@@ -13,7 +13,7 @@ KINDS |= {"restart": 1, "kill": 1, "replace": 1}
 # It has one of these too. Every life ends with an audit.
 RARE_KINDS = ["recreate", "audit"]
 # A long life, as `make life` draws it, also has these.
-SLOW_KINDS = ["join", "scale_in", "kill_and_join", "go_back_without_index", "go_back_without_memory"]
+SLOW_KINDS = ["join", "scale_in", "kill_and_join", "go_back_without_index", "go_back_without_memory", "small_disks"]
 # The share of the events that are about the model with the stream, so that they meet each other.
 FOCUS = 0.75
 

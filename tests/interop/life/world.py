@@ -15,6 +15,7 @@ from unittest import mock
 import warm_python
 from package_index import Index
 from redis_server import Redis
+from small_disk import CAN_MOUNT, SmallDisk
 from stores import Kafka
 
 from life.models import first_inputs, make_version
@@ -145,6 +146,8 @@ class World:
             self.redis.put(f"account:{account}", income=income_of(account))
         # The nodes that run, and the data directories of all members.
         self.nodes, self.directories, self.stream = [], [], None
+        # The disks of all nodes so far, if the plan shrinks them.
+        self.disks = []
         # Whether a node was removed without its inference log.
         self.has_lost_node, self._node_numbers = False, itertools.count(1)
         for _ in range(NODES_AT_FIRST):
@@ -158,10 +161,16 @@ class World:
         self._stack.callback(started.stop)
         return started
 
+    def _new_disk(self):
+        if not (CAN_MOUNT and any(event.kind == "small_disks" for event in self.plan.events)):
+            return self.folder
+        self.disks.append(self._stack.enter_context(SmallDisk()))
+        return self.disks[-1].folder
+
     def start_node(self, data=None):
         """Starts a node on new ports: a new one, or the one with this data directory."""
         if data is None:
-            self.directories.append(data := self.folder / f"node-{next(self._node_numbers)}")
+            self.directories.append(data := self._new_disk() / f"node-{next(self._node_numbers)}")
         flags = ["--record-interval", "30s", "--job-places", f"{self.lake},kafka://{self.kafka.address}"]
         flags += ["--model-memory", BUDGET] * self.plan.has_budget
         flags += ["--join", ",".join(node.peer for node in self.nodes)] * bool(self.nodes)
