@@ -7,6 +7,7 @@ import datetime
 import json
 import os
 import random
+import sqlite3
 import tempfile
 import unittest
 from pathlib import Path
@@ -21,7 +22,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from daily_files import COLUMNS, FORMATS, tidy_rows, untidy_rows, write, write_as_spark
 from sampling import ALL_CASES
-from stores import Moto, Postgres
+from stores import Moto, Postgres, driver
 from sum_model import sum_of
 
 from node import Node, eventually
@@ -42,7 +43,8 @@ def setUpModule():
     unittest.addModuleCleanup(postgres.stop)
     # A time that has lost its zone would move.
     postgres.ask("ALTER DATABASE postgres SET timezone = 'UTC-5'")
-    databases = f"pg={postgres.describe(lake / 'pg.toml')}"
+    lite = text_file("lite.toml", f'driver = "{driver("sqlite")}"\nuri = "file:{lake}/lite.db"\n')
+    databases = f"pg={postgres.describe(lake / 'pg.toml')},lite={lite}"
     unittest.enterModuleContext(mock.patch.dict(os.environ, STARLING_DATABASES=databases))
     node = start_node(lake)
     unittest.addModuleCleanup(node.stop)
@@ -273,13 +275,27 @@ class Cases(unittest.TestCase):
         self.assertEqual(found, [tuple(cells.values()), (None,) * len(cells)])
 
     def test_the_bad_rows_in_a_database_go_with_their_date(self):
-        self.declare("bad", "db://pg/bad/dt={date}", keep=["id"])
-        for day, value in [(1, "x"), (2, "x"), (1, "2.5"), (2, "x")]:
-            self.run_day("bad", day, f"id,a\n1,1.5\n2,{value}\n")
-        self.assertEqual(postgres.ask("SELECT partition FROM bad_bad_rows"), [("dt=2026-12-02",)])
-        postgres.ask("ALTER TABLE bad_bad_rows DROP partition")
-        self.run_day("bad", 1, "id,a\n1,1.5\n2,x\n")
-        self.assertEqual(postgres.ask("SELECT count(*) FROM bad_bad_rows"), [(2,)])
+        lite = sqlite3.connect(lake / "lite.db")
+        self.addCleanup(lite.close)
+        for name, query in [("pg", postgres.ask), ("lite", lambda sql: lite.execute(sql).fetchall())]:
+            self.declare(name, f"db://{name}/bad/dt={{date}}", keep=["id"])
+            for day, value in [(1, "x"), (2, "x"), (1, "2.5"), (2, "x")]:
+                self.run_day(name, day, f"id,a\n1,1.5\n2,{value}\n")
+            self.assertEqual(query("SELECT partition FROM bad_bad_rows"), [("dt=2026-12-02",)])
+            query("ALTER TABLE bad_bad_rows DROP partition")
+            self.run_day(name, 1, "id,a\n1,1.5\n2,x\n")
+            self.assertEqual(query("SELECT count(*) FROM bad_bad_rows"), [(2,)])
+
+    def test_the_inference_log_keeps_the_types_of_the_file(self):
+        node.serve("logged", "fp32", lake / "fp32.onnx")
+        node.apply("Model", "logged", {"capture": {}})
+        deltalake.DeltaTable.create(lake / "logged", pa.schema({"code": pa.string(), "score": pa.float32()}))
+        self.declare("logged", f"{lake}/logged/", model="logged", write="append", keep=["code"], capture=True)
+        self.run_day("logged", 1, "a;code\n1,5;2,50\n")
+        self.assertEqual(read_delta(lake / "logged")["code"].to_pylist(), ["2,50"])
+        query = ("query", "SELECT * FROM logged", "-o", "json")
+        (row,) = eventually("the row is logged", lambda: json.loads(node.attempt(*query).stdout or "[]"))
+        self.assertIn('"code": 2.5', json.dumps(row))
 
     def test_int96_is_an_instant_unless_the_file_or_the_destination_has_no_zone(self):
         local = INSTANT.replace(tzinfo=None)

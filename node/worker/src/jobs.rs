@@ -550,12 +550,13 @@ async fn score_piece(
     if let Some(log) = log {
         log.finish()?;
     }
-    if let Some(bad) = quarantine.finish()? {
-        sink::stage_bad_rows(&batch.target, &batch.run, piece, bad).await?;
-    }
     if let Some((sink, layout)) = sink {
         sink.finish().await.map_err(named)?;
         layout.notice().inspect(|notice| crate::log(notice));
+    }
+    // SQLite allows one writer at a time, so the output must be complete.
+    if let Some(bad) = quarantine.finish()? {
+        sink::stage_bad_rows(&batch.target, &batch.run, piece, bad).await?;
     }
     if let Some(notice) = batch.model.get().and_then(|scorer| scorer.model().left_out_notice()) {
         crate::log(&notice);
