@@ -119,7 +119,7 @@ fn show(page: &NodePage, view: &PageContext) -> Markup {
         (true, _) => "Leader",
         (false, true) => "Voting member",
         (false, false) if node.is_non_voting => "Non-voting member",
-        (false, false) => "Learner, which votes when a place is free",
+        (false, false) => "Member without a vote, until a voter has to be replaced",
     };
     html! {
         div.lead {

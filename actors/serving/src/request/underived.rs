@@ -62,8 +62,8 @@ impl Underived {
             .find(|input| input.parameters.contains_key(FRACTION_PARAMETER) && is_integer(&input.name));
         let Some(input) = found else { return };
         self.remember(model, FRACTION, || {
-format!("requests to its service have fractions in the integer input '{}', so the log has them in a second field; push the version with a number like 750.0 in the sample, or with `type: FP64` in the option `inputs`", input.name)
-});
+            format!("requests to its service have fractions in the integer input '{}', so the log has them in a second field; push the version with a number like 750.0 in the sample, or with `type: FP64` in the option `inputs`", input.name)
+        });
     }
 
     fn count(&self, model: &str, side: &'static str, why: impl FnOnce() -> String) {

@@ -72,11 +72,11 @@ impl<'s, 'j> JsonTable<'s, 'j> {
                 .elements()
                 .try_for_each(|row| self.add_value(index, row).and_then(|()| self.end_row()));
         }
-        self.add_records(records)
+        Ok(self.add_records(records)?)
     }
 
     /// Adds rows that are objects with fields.
-    pub(super) fn add_records(&mut self, mut records: Records<'j>) -> Result<(), String> {
+    pub(super) fn add_records(&mut self, mut records: Records<'j>) -> Result<(), RequestError> {
         if self.add_as_matrix(|matrix| matrix.add_records(records.clone())).is_some() {
             return Ok(());
         }
@@ -95,7 +95,9 @@ impl<'s, 'j> JsonTable<'s, 'j> {
                 }
                 Record::Other(row) => {
                     let kind = row.kind().in_words();
-                    return Err(format!("row {}: expected an object like row 1, got {kind}", self.rows + 1));
+                    return Err(
+                        format!("row {}: expected an object like row 1, got {kind}", self.rows + 1).into()
+                    );
                 }
             }
         }

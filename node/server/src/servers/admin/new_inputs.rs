@@ -108,7 +108,7 @@ impl<'a> CallerChanges<'a> {
             .collect();
         if !lacking.is_empty() {
             return Some(format!(
-                "version '{label}' needs fields that callers do not send yet: in {WINDOW_TEXT}, {}",
+                "version '{label}' needs fields that callers do not send: in {WINDOW_TEXT}, {}",
                 listed(&lacking)
             ));
         }
