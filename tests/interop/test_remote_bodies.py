@@ -269,13 +269,16 @@ class Bodies(unittest.TestCase):
         )
         self.assertEqual(self.predict("reasons/versions/v1", {"x": 1.5}), (200, {"reasons": ["large"], "p.yes": 1}))
 
-    def test_a_response_in_plain_text_stays_one(self):
+    def test_a_response_in_plain_text_stays_one_and_a_dropped_input_stays_dropped_under_its_new_name(self):
         self.declare("words", {"text": "a b"}, (200, "text/plain", b"A B"), spec={"capture": {"drop": ["text"]}})
         local = self.python_model("words", {"line": ["a"]}, '[it.upper() for it in rows["line"]]')
-        self.assertIn("`drop` and `hash` do not cover", self.shadow("words", local))
+        self.assertIn("takes `text` as `line`", self.shadow("words", local))
         _, headers, text = self.node.post("/v1/models/words/versions/v1:predict", {"text": "c d"})
         self.assertEqual((headers["content-type"], text), ("text/plain; charset=utf-8", "C D"))
         self.assertEqual(self.node.ask("GET", "/v1/models/words/schema.json")[0], 404)
+        logged = self.node.run("query", "SELECT * FROM words", "-o", "json")
+        self.assertIn("C D", logged)
+        self.assertNotIn("c d", logged)
 
     def test_rebuilt_calls_get_the_envelope_and_all_digits_of_a_float32_column(self):
         sample = self.folder / "narrow.parquet"

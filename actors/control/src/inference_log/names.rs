@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
 
 use starling_domain::models::NamedMatrix;
+use starling_serving::request_schema::RequestSchema;
 use starling_tensors::names::{forms, letters};
 
 /// SQL tables that are not those of a model. A model with one of these names is queried in double quotes.
@@ -43,6 +44,12 @@ pub fn with_columns<'a, 'm>(
         }
     }
     all
+}
+
+/// Adds the names under which versions take a declared input of the service that they replace.
+pub(super) fn with_bound_inputs(declared: &[String], schema: &RequestSchema) -> Vec<String> {
+    let bound = schema.renamings().filter(|binding| is_match(declared, &binding.service_name));
+    declared.iter().chain(bound.map(|binding| &binding.input.name)).cloned().collect()
 }
 
 /// Whether a single name is meant, such as that of a parameter, which each caller may spell differently.

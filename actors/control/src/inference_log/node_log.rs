@@ -17,6 +17,7 @@ use starling_raft::cluster_node::ClusterNode;
 use starling_raft::consensus::Consensus;
 use starling_raft::membership::is_non_voting;
 use starling_raft::peers::Peers;
+use starling_serving::request_schema::RequestSchema;
 use tokio::sync::Mutex;
 
 use super::Capture;
@@ -27,6 +28,7 @@ use super::entry::Hasher;
 use super::journal::Journal;
 use super::losses::ALL_TIME;
 use super::named_tables::{models_in, to_copy, to_open};
+use super::names::with_bound_inputs;
 use super::peers::PeerRecordService;
 use super::restored_disk::DiskHistory;
 use super::table_choice::{TableChoice, is_of_model};
@@ -304,7 +306,18 @@ pub(crate) fn hash_key(consensus: &Consensus) -> Vec<u8> {
 }
 
 pub(super) fn captures(state: &State) -> impl Iterator<Item = (String, Capture)> {
-    all_of::<Capture>(state).filter_map(|resource| Some((resource.key.name.to_string(), spec_of(resource)?)))
+    all_of::<Capture>(state).filter_map(|resource| {
+        let mut capture: Capture = spec_of(resource)?;
+        if !(capture.drop.is_empty() && capture.hash.is_empty())
+            && let Some(model) = state.models.get(resource.key.name.as_str())
+            && model.versions.values().any(|version| version.contract.is_some())
+        {
+            let schema = RequestSchema::of(state, model, None);
+            capture.drop = with_bound_inputs(&capture.drop, &schema);
+            capture.hash = with_bound_inputs(&capture.hash, &schema);
+        }
+        Some((resource.key.name.to_string(), capture))
+    })
 }
 
 impl InferenceLogInner {

@@ -100,7 +100,11 @@ impl RulesCache {
             self.0.retain(|_, (rules, routed, _)| rules.strong_count() > 0 && routed.strong_count() > 0);
         }
         let resolve = || {
-            let resolved = ResolvedRules::new(rules, &routed.version.signature, &routed.schema.matrices);
+            // The version may be newer than the rules.
+            let [drop, hash] =
+                [&rules.drop, &rules.hash].map(|declared| names::with_bound_inputs(declared, &routed.schema));
+            let extended = CaptureRules { drop, hash, ..CaptureRules::clone(rules) };
+            let resolved = ResolvedRules::new(&extended, &routed.version.signature, &routed.schema.matrices);
             (Arc::downgrade(rules), Arc::downgrade(routed), resolved)
         };
         &self.0.entry(key).or_insert_with(resolve).2

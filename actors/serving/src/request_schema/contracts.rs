@@ -153,6 +153,11 @@ impl RequestSchema {
         self.adapters.get(&version)
     }
 
+    /// The bindings of all versions that have another name for their service's input.
+    pub fn renamings(&self) -> impl Iterator<Item = &Binding> {
+        self.adapters.values().filter_map(Adapter::renaming)
+    }
+
     /// Whether the main version's service has this key in its only row, so that it is not the key of an envelope.
     pub fn is_key_of_service(&self, key: &str) -> bool {
         self.contract(self.ordinal)

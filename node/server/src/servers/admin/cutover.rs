@@ -7,8 +7,6 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use starling_api::json_rows::{self, Dialect};
-use starling_control::inference_log::names::is_match;
-use starling_control::inference_log::redacted_names;
 use starling_control::remotes::Remote;
 use starling_domain::{Model, State, Version};
 use starling_engine::remote::contract::{Contract, OTHER_KEYS, ResponseShape, RowsLayout};
@@ -69,11 +67,8 @@ pub(super) fn warning(
 /// Each difference is a phrase whose subject is the version.
 fn differences(state: &State, model: &Model, contract: &Contract, version: &Version) -> Vec<String> {
     let schema = Arc::new(RequestSchema::of(state, model, Some(version.ordinal)));
-    let redacted = redacted_names(state, model.name.as_str());
-    let mut found = schema
-        .adapter(version.ordinal)
-        .map(|adapter| adapted_inputs(adapter, version, &redacted))
-        .unwrap_or_default();
+    let mut found =
+        schema.adapter(version.ordinal).map(|adapter| adapted_inputs(adapter, version)).unwrap_or_default();
     let read = |body: &Value| json_rows::read(body.to_string().as_bytes(), &schema, Dialect::Predict);
     let mut request = contract.request.clone();
     let mut paths = BTreeSet::new();
@@ -127,7 +122,7 @@ fn differences(state: &State, model: &Model, contract: &Contract, version: &Vers
     found
 }
 
-fn adapted_inputs(adapter: &Adapter, version: &Version, redacted: &[String]) -> Vec<String> {
+fn adapted_inputs(adapter: &Adapter, version: &Version) -> Vec<String> {
     let mut found = Vec::new();
     if let Some(Binding { service_name, input }) = &adapter.binding {
         let names = version
@@ -137,11 +132,6 @@ fn adapted_inputs(adapter: &Adapter, version: &Version, redacted: &[String]) -> 
             .map_or_else(|| std::slice::from_ref(&input.name), |matrix| &matrix.columns[..]);
         if names.iter().any(|name| name != service_name) {
             found.push(format!("takes `{service_name}` as `{}`", listed(names)));
-        }
-        if is_match(redacted, service_name)
-            && !version.signature.inputs.iter().all(|input| is_match(redacted, &input.name))
-        {
-            found.push(format!("logs `{service_name}` under a name that `drop` and `hash` do not cover"));
         }
     }
     if !adapter.filled.is_empty() {
