@@ -74,7 +74,10 @@ fn find(site: &TestPaths) -> Result<PathBuf> {
 /// system's.
 fn command(binary: &Path) -> Command {
     let share = binary.ancestors().nth(2).map(|usr| usr.join("share"));
-    let Some(share) = share.filter(|_| !Path::new(TEMPLATES).exists()) else { return Command::new(binary) };
+    let Some(share) = share else { return Command::new(binary) };
+    if Path::new(TEMPLATES).exists() {
+        return Command::new(binary);
+    }
     let mut command = Command::new("unshare");
     let mounted = r#"mount --bind "$0" /usr/share && exec "$@""#;
     command.args(["--map-root-user", "--mount", "sh", "-c", mounted]).arg(share).arg(binary);

@@ -291,7 +291,9 @@ async fn work(
                 let prediction = DigitPrediction::read(&response)?;
                 let correct = prediction.label == i64::from(image.label);
                 count_answer(&mut ledger.lock(), begun_in, home, &prediction, correct, latency_us)?;
-                if let Some(rewards) = inner.rewards.as_ref().filter(|_| !prediction.rollout.is_empty()) {
+                if let Some(rewards) = inner.rewards.as_ref()
+                    && !prediction.rollout.is_empty()
+                {
                     // If the receiver is gone, the rollouts are over.
                     let _ = rewards.send(SentReward { decision: prediction.decision, correct }).await;
                 }

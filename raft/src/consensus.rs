@@ -314,7 +314,7 @@ impl Core {
     /// asking it would only cost time.
     pub(crate) fn usable_leader(&self) -> Option<NodeId> {
         let status = self.status.borrow();
-        status.leader.filter(|_| status.has_quorum)
+        if status.has_quorum { status.leader } else { None }
     }
 
     /// Resolves once `leader` no longer leads, as far as this node knows.

@@ -14,7 +14,7 @@ const CALL_TIME_MIN: Duration = Duration::from_secs(1);
 
 /// The reason why a member gets no work. `None` also for a new member that has not been judged yet.
 pub(crate) fn problem(health: &ClusterHealth, node: NodeId) -> Option<&NodeProblem> {
-    health.problems.get(&node).filter(|_| !health.healthy.contains(&node))
+    if health.healthy.contains(&node) { None } else { health.problems.get(&node) }
 }
 
 /// Says why `from` should not wait for `to`. `None` if nothing is known to be wrong.

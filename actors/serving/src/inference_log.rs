@@ -342,7 +342,7 @@ impl PendingLogEntry<'_> {
         let answered = answer.ok();
         let version = answered.and_then(|answered| answered.retried_on.as_ref()).unwrap_or(&routed.version);
         let rollout = routed.rollout();
-        let key = context.routing_key.as_ref().filter(|_| self.rules.key != KeyCapture::Nothing);
+        let key = if self.rules.key == KeyCapture::Nothing { None } else { context.routing_key.as_ref() };
         Some(Box::new(Captured {
             rules: Arc::clone(&self.rules),
             request: self.request.take()?,

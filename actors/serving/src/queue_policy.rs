@@ -26,7 +26,10 @@ impl QueuePolicy {
         parameters: &HashMap<String, InferParameter>,
         of_model: &[String],
     ) -> Result<Self, InferError> {
-        let own = |name: &str| parameters.get(name).filter(|_| !of_model.iter().any(|taken| taken == name));
+        let own = |name: &str| {
+            let parameter = parameters.get(name)?;
+            of_model.iter().all(|taken| taken != name).then_some(parameter)
+        };
         let asked = match own("priority") {
             Some(parameter) => whole_number("priority", parameter)?,
             None => 0,

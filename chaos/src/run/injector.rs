@@ -111,11 +111,15 @@ impl<'a> Injector<'a> {
     async fn apply(&mut self, step: &FaultStep, fault: &FaultEvent) -> Result<()> {
         if let Some(preload) = self.testbed.preload() {
             preload.shift_clock(self.roles().order(step)[0], step.clock_jump_s)?;
-            for node in fault.touched.iter().filter(|_| fault.sync_ms > 0) {
-                preload.delay_syncs(*node, Duration::from_millis(fault.sync_ms))?;
+            if fault.sync_ms > 0 {
+                for node in fault.touched.iter() {
+                    preload.delay_syncs(*node, Duration::from_millis(fault.sync_ms))?;
+                }
             }
-            for node in self.members.iter().filter(|_| fault.is_graceful) {
-                preload.delay_load(*node, self.workload.one_replica_digest(), SLOW_LOAD)?;
+            if fault.is_graceful {
+                for node in self.members.iter() {
+                    preload.delay_load(*node, self.workload.one_replica_digest(), SLOW_LOAD)?;
+                }
             }
         }
         let cluster = &mut self.testbed.cluster;

@@ -12,7 +12,10 @@ const KIND: &str = "Predecessor";
 /// The command with which a restore remembers the cluster of this state. `None` if the state is older than resources,
 /// and so has neither jobs nor an inference log.
 pub fn remember(state: &State) -> Option<Command> {
-    let name = state.cluster.id.filter(|_| state.cluster.feature_level >= RESOURCES_SINCE)?.to_string();
+    if state.cluster.feature_level < RESOURCES_SINCE {
+        return None;
+    }
+    let name = state.cluster.id?.to_string();
     let document = format!(r#"{{"kind":"{KIND}","metadata":{{"name":"{name}"}}}}"#).into();
     let key = ResourceKey { kind: KIND.parse().ok()?, name: name.parse().ok()? };
     Some(Command::Resource(ResourceCommand::Put {

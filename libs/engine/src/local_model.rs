@@ -116,7 +116,7 @@ impl LocalModel {
         let begun = Instant::now();
         let kind = ModelKind::of(path).ok();
         let is_chain = kind.is_some_and(ModelKind::is_chain);
-        let python = runtime.python().filter(|_| kind.is_some_and(ModelKind::needs_python));
+        let python = if kind.is_some_and(ModelKind::needs_python) { runtime.python() } else { None };
         let declared = max_batch.or_else(|| python?.declared_rows);
         let is_saved = python.is_some()
             && !is_chain
@@ -130,10 +130,10 @@ impl LocalModel {
         let (Inspection { mut signature, classes, .. }, inspected) =
             runtime.inspect_and_keep(path, &settings)?;
         let runtime = &runtime.like(&inspected);
-        let may_mix_rows = inspected.may_mix_rows().filter(|_| signature.batchable);
+        let may_mix_rows = if signature.batchable { inspected.may_mix_rows() } else { None };
         let max_batch = max_batch.or_else(|| inspected.remote().map(|_| REMOTE_ROWS));
         let rows_max = if may_mix_rows.is_some() { declared.or(Some(1)) } else { max_batch };
-        let undeclared = may_mix_rows.filter(|_| declared.is_none()).map(str::to_owned);
+        let undeclared = if declared.is_none() { may_mix_rows.map(str::to_owned) } else { None };
         signature.batchable &= rows_max != Some(1);
         let (options, mut first, processes) = match inspected.process_bytes() {
             Some(process_bytes) => {

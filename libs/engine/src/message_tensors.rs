@@ -100,7 +100,11 @@ pub fn round_to_floats(
     let Some((from, raw)) = sent.data_type().zip(sent.raw) else { return };
     let all = Elements::of(from, &raw);
     let numbers = all.iter().enumerate().map(|(position, element)| {
-        elements::number(from, element).filter(|_| !missing.contains(&position)).unwrap_or(f64::NAN)
+        if missing.contains(&position) {
+            f64::NAN
+        } else {
+            elements::number(from, element).unwrap_or(f64::NAN)
+        }
     });
     let floats = match to {
         DataType::Fp32 => numbers.flat_map(|number| (number as f32).to_le_bytes()).collect(),

@@ -70,7 +70,8 @@ pub(crate) fn of_model<'a>(outputs: impl Iterator<Item = OwnOutput<'a>>, path: &
 
 fn class_lists<'a>(attributes: impl Iterator<Item = &'a AttributeProto>) -> Option<&'a AttributeProto> {
     let mut lists = attributes.filter(|one| one.name.starts_with("classlabels_"));
-    lists.next().filter(|_| lists.next().is_none())
+    let first = lists.next()?;
+    lists.next().is_none().then_some(first)
 }
 
 fn names_in(list: &AttributeProto) -> Vec<String> {
@@ -81,7 +82,10 @@ fn names_in(list: &AttributeProto) -> Vec<String> {
 /// The classes of a graph's only classifier. A `ZipMap` would have a list too.
 fn of_classifier(graph: &GraphProto) -> Option<Vec<String>> {
     let has_zip_map = graph.node.iter().any(|node| node.op_type == "ZipMap");
-    class_lists(graph.node.iter().flat_map(|node| &node.attribute)).filter(|_| !has_zip_map).map(names_in)
+    if has_zip_map {
+        return None;
+    }
+    class_lists(graph.node.iter().flat_map(|node| &node.attribute)).map(names_in)
 }
 
 /// They are sorted, as the columns of its matrix are.
@@ -222,10 +226,11 @@ pub fn from_either(
     all: &[ClassesOfOutput],
     named: Option<&starling_proto::admin::OutputClasses>,
 ) -> Vec<OutputClasses> {
-    let Some(starling_proto::admin::OutputClasses { output, classes }) =
-        named.filter(|_| all.is_empty()).cloned()
-    else {
+    if !all.is_empty() {
         return from_wire(all);
+    }
+    let Some(starling_proto::admin::OutputClasses { output, classes }) = named.cloned() else {
+        return Vec::new();
     };
     vec![OutputClasses {
         source: output.clone(),

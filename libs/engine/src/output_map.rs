@@ -233,7 +233,8 @@ impl MappedOutput {
                 data_type.name()
             )
         })?;
-        Ok(OutputColumn { classes: own.classes.clone().filter(|_| self.element.is_none()), ..column })
+        let classes = if self.element.is_none() { own.classes.clone() } else { None };
+        Ok(OutputColumn { classes, ..column })
     }
 }
 

@@ -35,7 +35,10 @@ impl<'a> OutputRef<'a> {
     /// An output with exactly the written name wins. Both names may contain brackets.
     pub fn parse(written: &'a str, is_output: impl Fn(&str) -> bool) -> Self {
         let whole = Self { output: written, element: None };
-        let Some(rest) = written.strip_suffix(']').filter(|_| !is_output(written)) else { return whole };
+        let Some(rest) = written.strip_suffix(']') else { return whole };
+        if is_output(written) {
+            return whole;
+        }
         let mut brackets = rest.rmatch_indices('[').map(|(at, _)| at);
         let Some(at) = brackets.clone().find(|at| is_output(&rest[..*at])).or_else(|| brackets.next()) else {
             return whole;

@@ -195,8 +195,8 @@ impl ModelSession {
         options: &SessionOptions,
         gpu_options: &GpuOptions,
     ) -> Result<Self, LoadError> {
-        if let Some(Compilation { compiled, engine_note }) =
-            runtime.compilation.as_deref().filter(|_| !kind.is_chain())
+        if let Some(Compilation { compiled, engine_note }) = runtime.compilation.as_deref()
+            && !kind.is_chain()
         {
             let engine = match compiled {
                 Some(session) => Engine::Trees(session.with_threads(options.threads)),
@@ -348,7 +348,7 @@ impl ModelSession {
     /// Returns what further sessions of a Python model need in order to get the same engine.
     pub(crate) fn compilation(&self) -> Option<Compilation> {
         let part = self.python_part();
-        let compiled = part.trees().filter(|_| part.is_compiled()).cloned();
+        let compiled = if part.is_compiled() { part.trees().cloned() } else { None };
         let is_of_python = compiled.is_some() || part.has_process();
         is_of_python.then(|| Compilation { compiled, engine_note: part.engine_note.clone() })
     }

@@ -71,7 +71,9 @@ pub(crate) fn read(
     }
     let (options, mut session) = open_to_inspect(runtime, path, settings)?;
     native::check_required(runtime, path, &session)?;
-    if let Some(link) = session.remote().filter(|_| runtime.registered().is_none()) {
+    if let Some(link) = session.remote()
+        && runtime.registered().is_none()
+    {
         check_remote(link, path, settings)?;
     }
     if session.is_fully_declared() {
@@ -116,7 +118,9 @@ pub(crate) fn read(
             finding = trial::run(&mut session, &rows, false);
         }
     }
-    if let Some(chain) = session.chain_mut().filter(|_| finding.influence != RowInfluence::Gross) {
+    if let Some(chain) = session.chain_mut()
+        && finding.influence != RowInfluence::Gross
+    {
         finding.influence = chain.row_influence(runtime.custom_op_libraries().is_empty());
     }
     let needs_python = ModelKind::of(path).is_ok_and(ModelKind::needs_python);
@@ -142,7 +146,8 @@ pub(crate) fn read(
         let influence = if is_trusted { RowInfluence::Absent } else { finding.influence };
         let (batchable, notice) = influence.lets_requests_share_runs(settings);
         signature.batchable = batchable;
-        let undeclared = declared_batching::notice(session.may_mix_rows(), settings).filter(|_| !is_refuted);
+        let undeclared =
+            if is_refuted { None } else { declared_batching::notice(session.may_mix_rows(), settings) };
         notices.push(undeclared.or(notice));
     }
     golden::try_on(runtime, &mut session, &signature, path)?;
@@ -159,8 +164,7 @@ pub(crate) fn read(
     let notice = (!notices.is_empty()).then(|| notices.join("; "));
     let (process_bytes, native_bytes) = (session.process_bytes(), session.native_bytes());
     // A compiled file names the packages of the machine that compiled it, and needs none.
-    let packages = session.environment().filter(|_| needs_python);
-    let packages = packages.map(str::to_owned);
+    let packages = if needs_python { session.environment().map(str::to_owned) } else { None };
     Ok((
         Inspection {
             signature: signature.listed().into_owned(),

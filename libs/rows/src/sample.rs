@@ -78,7 +78,9 @@ fn declared_dtypes(path: &Path) -> Option<HashMap<String, String>> {
         let is_nullable =
             noted.starts_with(char::is_uppercase) || noted.ends_with("[pyarrow]") || noted == "boolean";
         let known = column["field_name"].as_str().and_then(|name| dtypes.get_mut(name));
-        if let Some(dtype) = known.filter(|_| is_nullable) {
+        if let Some(dtype) = known
+            && is_nullable
+        {
             *dtype = dtype
                 .replace("float", "Float")
                 .replace("uint", "UInt")

@@ -56,7 +56,10 @@ fn in_json(text: &str, kind: ColumnType) -> Option<String> {
     }
     // `.5` can only be a number, but `+49301234567` may be a telephone number.
     let is_name = text.starts_with('+') || is_name_in_digits(text);
-    let number = text.parse::<f64>().ok().filter(|_| !is_name)?;
+    if is_name {
+        return None;
+    }
+    let number = text.parse::<f64>().ok()?;
     Some(serde_json::Number::from_f64(number).map_or_else(|| "null".to_owned(), |number| number.to_string()))
 }
 

@@ -147,8 +147,9 @@ impl TensorBuilder {
     pub fn finish(self) -> Result<Contents, ValueError> {
         let Self { data_type, coercion, raw, nulls, fractions, .. } = self;
         let has_gaps = coercion.nulls == Nulls::Widen && !nulls.is_empty();
-        let Some(size) = data_type.element_bytes().filter(|_| has_gaps || !fractions.is_empty()) else {
-            return Ok(Contents { data_type, raw, missing: nulls, packing: None });
+        let size = match data_type.element_bytes() {
+            Some(size) if has_gaps || !fractions.is_empty() => size,
+            _ => return Ok(Contents { data_type, raw, missing: nulls, packing: None }),
         };
         let mut raw = match cast(data_type, &raw, DataType::Fp64) {
             Some(floats) => floats,
@@ -279,7 +280,10 @@ pub fn cast(from: DataType, raw: &[u8], to: DataType) -> Option<Vec<u8>> {
     let mut builder =
         TensorBuilder::new(to, Coercion { nulls: Nulls::Refused, ..coercion::VALUES }, raw.len() / size);
     for element in raw.chunks_exact(size) {
-        let number = elements::number(from, element).filter(|_| !from.is_half() && !to.is_half());
+        if from.is_half() || to.is_half() {
+            return None;
+        }
+        let number = elements::number(from, element);
         let exact = number.filter(|number| from.is_float() || number.abs() < EXACT_BELOW);
         builder.push(Scalar::Float(exact?)).ok()?;
     }

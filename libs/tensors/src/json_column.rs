@@ -410,7 +410,10 @@ pub fn base64_bytes(object: Json<'_>) -> Result<Option<Vec<u8>>, ColumnError> {
 
 /// Reads a number such as `17.0`, as pandas writes the integers of a column with gaps.
 pub fn whole_with_point(value: Json<'_>) -> Option<i64> {
-    let number: f64 = value.text().parse().ok().filter(|_| !value.is_integer())?;
+    let number: f64 = value.text().parse().ok()?;
+    if value.is_integer() {
+        return None;
+    }
     (number.fract() == 0.0 && number.abs() < EXACT_BELOW).then_some(number as i64)
 }
 
@@ -435,9 +438,9 @@ pub fn untyped(values: &[Json<'_>], is_key: bool) -> Result<Option<Contents>, Co
         let pushed = match value.kind() {
             JsonKind::Null => builder.push(Scalar::Null),
             JsonKind::String => builder.push(Scalar::Text(&string(*value)?)),
-            _ => match whole_with_point(*value).filter(|_| is_key) {
-                Some(whole) => builder.push(Scalar::Integer(whole.into())),
-                None => builder.push(Scalar::Text(value.text())),
+            _ => match whole_with_point(*value) {
+                Some(whole) if is_key => builder.push(Scalar::Integer(whole.into())),
+                _ => builder.push(Scalar::Text(value.text())),
             },
         };
         pushed.map_err(|_| ColumnError::TooLong)?;

@@ -38,7 +38,10 @@ impl Packing {
 
     /// Converts a column of single values to their own type, with zeros in the gaps. `None` for any other column.
     pub fn unpack_values(self, raw: &[u8]) -> Option<Contents> {
-        let size = self.data_type.element_bytes().filter(|_| !self.has_lists)?;
+        if self.has_lists {
+            return None;
+        }
+        let size = self.data_type.element_bytes()?;
         let (lengths, mut values) = (self.lengths(raw)?, Vec::new());
         for (row, length) in bytes_elements::slices(raw).zip(&lengths) {
             values.extend_from_slice(if length.is_some() { row } else { &[0; 8][..size] });

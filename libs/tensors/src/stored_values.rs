@@ -79,7 +79,8 @@ impl<'a> InputBuilder<'a> {
 
     /// The size of each row, if the type and the shape decide it.
     pub fn row_bytes(&self) -> Option<usize> {
-        Some(self.data_type.element_bytes().filter(|_| self.is_fixed())?.saturating_mul(self.fixed_width()))
+        let size = self.data_type.element_bytes()?;
+        self.is_fixed().then(|| size.saturating_mul(self.fixed_width()))
     }
 
     pub fn bytes(&self) -> usize {

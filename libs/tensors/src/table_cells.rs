@@ -14,7 +14,7 @@ pub fn written_list(text: &str) -> Option<Vec<f64>> {
     // Some programs cut long texts off, also in the middle of a number.
     let is_closed = text.matches(['[', '(']).count() == text.matches([']', ')']).count();
     let numbers = text.split(is_between).filter(|word| !word.is_empty()).map(|word| word.parse().ok());
-    numbers.collect::<Option<_>>().filter(|_| is_closed)
+    if is_closed { numbers.collect() } else { None }
 }
 
 /// Axes of the value for a single row of an input with this shape. A first axis of any other fixed length than 1

@@ -126,13 +126,15 @@ async fn test(server: &str, documents: &[String], contacts: bool) -> Result<(), 
         output::print_table(&["about", "condition met", "value"], readings.into_iter().map(row).collect())?;
     }
     let mut failed = Vec::new();
-    for name in named.into_iter().filter(|_| contacts) {
-        let answer = client.test_contact(TestContactRequest { name: name.clone() }).await;
-        let problem =
-            answer.map_or_else(|status| status.message().to_owned(), |told| told.into_inner().problem);
-        match problem.as_str() {
-            "" => output::print_done(&format!("contact {name}: notified"))?,
-            problem => failed.push(format!("contact {name} was not notified: {problem}")),
+    if contacts {
+        for name in named {
+            let answer = client.test_contact(TestContactRequest { name: name.clone() }).await;
+            let problem =
+                answer.map_or_else(|status| status.message().to_owned(), |told| told.into_inner().problem);
+            match problem.as_str() {
+                "" => output::print_done(&format!("contact {name}: notified"))?,
+                problem => failed.push(format!("contact {name} was not notified: {problem}")),
+            }
         }
     }
     if failed.is_empty() { Ok(()) } else { Err(CliError::No(failed.join("; "))) }

@@ -138,7 +138,8 @@ impl LocalArtifact {
             });
         }
         let artifact = Self::of(source_of(path, golden, sample, declared == Declared::Steps)?)?;
-        Ok(Self { unused: bundle::unused_code(path).filter(|_| declared != Declared::Steps), ..artifact })
+        let unused = if declared == Declared::Steps { None } else { bundle::unused_code(path) };
+        Ok(Self { unused, ..artifact })
     }
 
     /// Adds the options to the `starling.json` of the model's folder.

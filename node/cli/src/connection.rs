@@ -48,7 +48,7 @@ pub async fn run(server: &str, args: &ConnectionArgs) -> Result<(), CliError> {
     let is_private = tls_address.is_some() || is_loopback(host.trim_matches(['[', ']']));
     let connection = Connection {
         rest: rest_addresses(nodes.into_inner().nodes, &names, tls_address.map(|_| host)),
-        token: credentials.token.filter(|_| is_private),
+        token: if is_private { credentials.token } else { None },
         authorities: credentials.authorities.iter().map(|certificate| pem(certificate)).collect(),
         trusts_system: !credentials.trusts_cluster_only,
         server,

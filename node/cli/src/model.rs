@@ -174,7 +174,9 @@ async fn push_source(server: &str, args: &PushArgs, source: &ModelSource) -> Res
     let mut client = admin(server).await?;
     let versions = versions(&mut client, &args.model).await?;
     let existing = push_from::existing_version(&versions, &resolved, args.label.as_deref(), &settings);
-    if let Some(Version { ordinal, label, .. }) = existing.filter(|_| !args.version.adds_files()) {
+    if let Some(Version { ordinal, label, .. }) = existing
+        && !args.version.adds_files()
+    {
         let model = &args.model;
         output::print_done(&format!("{model} {label} (ordinal {ordinal}) is {} already", resolved.source))?;
         return wait_and_say(server, &mut client, args, label).await;
@@ -218,7 +220,9 @@ async fn push_file(server: &str, args: &PushArgs, local: &LocalCopy) -> Result<(
     } else {
         output::print_done(&format!("{model} {label} (ordinal {ordinal}) already holds these bytes"))?;
     }
-    if let Some(same) = same.filter(|_| changed) {
+    if let Some(same) = same
+        && changed
+    {
         // The same files may have been resolved to newer packages.
         let now = self::versions(&mut client, model).await.unwrap_or_default();
         let packages = |label: &str| now.iter().find(|it| it.label == label).map(|it| &it.locked_packages);

@@ -161,7 +161,7 @@ fn show(response: &ModelInferResponse) -> Result<Value, String> {
     for (output, raw) in response.outputs.iter().zip(&response.raw_output_contents) {
         let mut value = nested_json::to_json(raw, &output.datatype, &output.shape)
             .map_err(|reason| format!("output '{}': {reason}", output.name))?;
-        let missing = output.parameters.get(MISSING_PARAMETER).filter(|_| output.shape.len() == 1);
+        let missing = if output.shape.len() == 1 { output.parameters.get(MISSING_PARAMETER) } else { None };
         for position in missing.and_then(missing_positions).into_iter().flatten() {
             value.get_mut(position).map(Value::take);
         }

@@ -111,7 +111,8 @@ fn meaning(argument: &Arg) -> String {
     if !values.is_empty() {
         text += &format!(" One of {}.", values.join(", "));
     }
-    let default = argument.get_default_values().first().filter(|_| !argument.is_hide_default_value_set());
+    let default =
+        if argument.is_hide_default_value_set() { None } else { argument.get_default_values().first() };
     if let Some(default) = described_default.or_else(|| default.map(|value| format!("`{}`", value.display())))
     {
         text += &format!(" Default: {default}.");

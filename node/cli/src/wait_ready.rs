@@ -27,7 +27,9 @@ pub async fn wait_until_ready(
 ) -> Result<Version, CliError> {
     let state = || format!("the nodes are loading {model} {wanted}");
     let ready = super::progress::with_progress(poll(client, model, wanted, timeout), state).await?;
-    if let Some(missing) = missing(&ready).filter(|_| ready.phase == "ready") {
+    if let Some(missing) = missing(&ready)
+        && ready.phase == "ready"
+    {
         output::remark(&format!("warning: {model} {missing}"));
     }
     Ok(ready)

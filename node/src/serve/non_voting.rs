@@ -14,7 +14,9 @@ use super::non_voting_dir;
 /// Resolves with a message if this node is non-voting and a member is too old to know what that means. As
 /// the leader, that member would give this node a vote.
 pub(super) async fn unsupported(node: &Node) -> String {
-    if let Some(running) = node.running().ok().filter(|_| node.settings.non_voting) {
+    if let Some(running) = node.running().ok()
+        && node.settings.non_voting
+    {
         let mut applied = running.consensus.watch_applied();
         loop {
             let found = too_old(&applied.borrow_and_update().state, running.consensus.node_id());

@@ -84,7 +84,7 @@ fn show(events: &Events, view: &PageContext) -> Markup {
         }
         p.more {
             @if !view.parameter("page").is_empty() { a href=(view.with("page", "")) { "Newest" } " " }
-            @if let Some(last) = records.last().filter(|_| records.len() >= EVENTS || problem.is_some()) {
+            @if let Some(last) = records.last() && (records.len() >= EVENTS || problem.is_some()) {
                 a href=(view.with("page", &last.log_index.to_string())) { "Older" }
             }
         }

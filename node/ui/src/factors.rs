@@ -75,8 +75,7 @@ fn given(row: &LoggedRow, input: &str) -> Option<String> {
         inputs.get(name)?.get(place.parse::<usize>().ok()?.checked_sub(1)?)
     };
     let value = inputs.get(input).or_else(element)?;
-    Some(value.as_str().map_or_else(|| value.to_string(), str::to_owned))
-        .filter(|_| !matches!(value, Value::Null))
+    (!matches!(value, Value::Null)).then_some(value.as_str().map_or_else(|| value.to_string(), str::to_owned))
 }
 
 /// A bar from the middle to the right, or for a negative share to the left. 1 is the whole half.

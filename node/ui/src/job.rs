@@ -308,7 +308,7 @@ fn runs(job: &Job, view: &PageContext) -> Markup {
                 (RUNS.excerpt(&newest, view))
             }
             @if let Some(fed) = fed { p.more.soft.long { "The newest run reads " (fed) "." } }
-            @if let Some(spec) = job.spec.as_ref().filter(|_| has_bad_rows) { (bad_rows(spec)) }
+            @if let Some(spec) = job.spec.as_ref() && has_bad_rows { (bad_rows(spec)) }
         }
     }
 }

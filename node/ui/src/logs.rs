@@ -305,7 +305,7 @@ fn lines(log: &LogData, is_of_all: bool, view: &PageContext) -> Markup {
                 }
             }
         }
-        @if let Some(oldest) = log.lines.last().filter(|_| log.lines.len() >= LINES_MAX as usize) {
+        @if let Some(oldest) = log.lines.last() && log.lines.len() >= LINES_MAX as usize {
             p.more {
                 a href=(view.with("until", &oldest.at.to_string())) { "Older lines" }
                 " " span.soft { "These are the newest " (several(log.lines.len(), "line")) "." }

@@ -199,7 +199,7 @@ fn show(nodes: &[NodeRow], view: &PageContext) -> Markup {
         @if view.may("Logs") {
             p.more { a href=(view.link(&["logs"])) { "Search the logs of all nodes" } }
         }
-        @if let Some(first) = nodes.first().filter(|_| !view.may("DrainNode")) {
+        @if let Some(first) = nodes.first() && !view.may("DrainNode") {
             div.after { (drain_or_undrain(first, view).offer(view)) }
         }
     }

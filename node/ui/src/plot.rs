@@ -130,8 +130,8 @@ fn dots(axis: Axis, values: &[Option<f64>]) -> String {
     let is_gap = |index: usize| values.get(index).copied().flatten().is_none();
     let alone = |index: usize| is_gap(index.wrapping_sub(1)) && is_gap(index + 1);
     let dot = |(index, value): (usize, &Option<f64>)| {
-        let value = value.filter(|_| alone(index))?;
-        Some(format!("M{index},{:.1}h0", axis.y(value)))
+        let value = (*value)?;
+        alone(index).then(|| format!("M{index},{:.1}h0", axis.y(value)))
     };
     values.iter().enumerate().filter_map(dot).collect()
 }

@@ -153,7 +153,7 @@ impl BatchJob {
         types: Option<OutputTypes>,
         warnings: &[Reason],
     ) -> Result<TaskOutput, Failure> {
-        plan.target = self.target.to_plan(types).filter(|_| !request.has_older_nodes);
+        plan.target = if request.has_older_nodes { None } else { self.target.to_plan(types) };
         let (parts, rows, has_target) = (plan.parts() as u32, plan.rows(), plan.target.is_some());
         let warnings =
             self.target.warning().map(str::to_owned).into_iter().chain(warnings.iter().map(logged));

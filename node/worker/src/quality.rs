@@ -68,7 +68,9 @@ fn named_matrix(own: &Signature, other: Option<&Signature>) -> Result<Option<(St
         signature.inputs.iter().any(|input| Some(&input.name) == matrix)
     };
     let logging = other.filter(logs_matrix);
-    if let Some(matrix) = logging.filter(|_| logs_matrix(&own)).and_then(|other| other.reordered_matrix(own))
+    if let Some(other) = logging
+        && logs_matrix(&own)
+        && let Some(matrix) = other.reordered_matrix(own)
     {
         return Err(format!("the columns of its input '{matrix}' are not those of the other version"));
     }

@@ -232,7 +232,9 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
         };
         let answered = wire::vote_from_wire(answer.vote.as_ref())
             .map_err(|error| StreamingError::Network(NetworkError::new(&error)))?;
-        if let Some(last) = snapshot.meta.last_log_id.filter(|_| answered == vote) {
+        if let Some(last) = snapshot.meta.last_log_id
+            && answered == vote
+        {
             self.acknowledged.record(self.target, &vote, last);
         }
         Ok(SnapshotResponse::new(answered))

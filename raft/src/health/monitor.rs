@@ -107,7 +107,7 @@ impl HealthMonitor {
             let available = health.available();
             let others = raft.voters.iter().filter(|voter| available.contains(voter)).count();
             let can_have_leader = raft.has_quorum || others + 1 > raft.voters.len() / 2;
-            let verdict = self.recent_verdict().filter(|_| can_have_leader);
+            let verdict = if can_have_leader { self.recent_verdict() } else { None };
             if verdict.is_none_or(|verdict| verdict.may_stop.contains(&this_node)) {
                 return;
             }

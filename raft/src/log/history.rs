@@ -301,7 +301,9 @@ impl History {
         }
         let all = self.lanes.get(&class).map(|lane| lane.overlapping(&indexes)).unwrap_or_default();
         let (older, listed) = all.split_at(all.len().saturating_sub(limit));
-        if let Some(oldest) = listed.first().filter(|_| !older.is_empty()) {
+        if let Some(oldest) = listed.first()
+            && !older.is_empty()
+        {
             // The events of one entry may begin in the segment before.
             indexes.start = indexes.start.max(oldest.name.first_index.get() + 1);
         }
@@ -372,7 +374,10 @@ impl History {
 
     /// The next merge of small audit segments, if one is due.
     pub fn next_merge(&self) -> Option<Merge> {
-        let lane = self.lanes.get(&EventClass::Audit).filter(|_| !self.is_pinned())?;
+        let lane = self.lanes.get(&EventClass::Audit)?;
+        if self.is_pinned() {
+            return None;
+        }
         Merge::plan(&self.dir, lane.sealed(), &self.gaps().of_class(EventClass::Audit))
     }
 

@@ -128,7 +128,10 @@ fn replace_unhealthy_leader(view: &MembershipView) -> Option<VoterChange> {
     let can_elect = |voters: &BTreeSet<NodeId>| {
         voters.iter().filter(|node| view.is_healthy(**node)).count() > voters.len() / 2
     };
-    let voters = view.voter_sets.last().filter(|_| view.voter_sets.iter().all(can_elect))?;
+    if !view.voter_sets.iter().all(can_elect) {
+        return None;
+    }
+    let voters = view.voter_sets.last()?;
     view.successor(voters).map(VoterChange::TransferLeadership)
 }
 

@@ -101,7 +101,12 @@ pub(crate) fn crashes(ops: &[Op], crashes_max: usize, lied_about: Option<FileId>
             }
             if unsynced.len() > 2 {
                 for _ in 0..RANDOM_LOSSES {
-                    let some = unsynced.iter().copied().filter(|_| dice.roll(2) == 0).collect();
+                    let mut some = BTreeSet::new();
+                    for &op in &unsynced {
+                        if dice.roll(2) == 0 {
+                            some.insert(op);
+                        }
+                    }
                     add(some, None, &mut sampled);
                 }
             }

@@ -121,7 +121,7 @@ fn unix_micros(time: Timestamp) -> Option<u64> {
 
 fn add_numbers(finding: &mut Finding, condition: &AlertCondition, value: Option<f64>) {
     let unit = condition.signal.unit();
-    finding.value = value.filter(|_| unit != Unit::Fact);
+    finding.value = if unit == Unit::Fact { None } else { value };
     finding.limit = condition.limit();
     unit.name().clone_into(&mut finding.unit);
 }

@@ -21,7 +21,9 @@ pub(super) struct CoverageGap {
 
 pub(super) fn gap(condition: &AlertCondition, state: &State) -> Option<CoverageGap> {
     // Rollouts come and go, so an alert usually names them before they exist.
-    if let Some(only) = condition.only.as_ref().filter(|_| condition.per != Per::Rollout) {
+    if let Some(only) = condition.only.as_ref()
+        && condition.per != Per::Rollout
+    {
         // There may be ten thousand alerts that each name one of a thousand models.
         let is_model = match condition.per {
             Per::Model | Per::Version => state.models.get(only).is_some(),

@@ -139,7 +139,7 @@ impl ParsedAlert {
         });
         let passed = |since: u64| Duration::from_micros(now.log_time.as_micros().saturating_sub(since));
         let told_last = known.zip(episode.as_ref()).map(|(detail, episode)| episode.last_notified(detail));
-        let told_last = told_last.filter(|_| told.is_some());
+        let told_last = if told.is_some() { told_last } else { None };
         let before = known
             .zip(episode.as_ref())
             .map(|(detail, episode)| (episode.state, passed(detail.at.as_micros()), told_last.map(passed)));
@@ -163,10 +163,9 @@ impl ParsedAlert {
         let since = episode.as_ref().map_or_else(|| seconds(now.wall), |episode| episode.since.clone());
         // Contacts that were told of the beginning are told of the end, even if the alert names others by
         // now.
-        let was = episode.filter(|_| told.is_some());
-        let (severity, notify, runbook) = match was {
-            Some(was) => (was.severity, was.notify, was.runbook),
-            None => (alert.severity, alert.notify.clone(), alert.runbook.clone()),
+        let (severity, notify, runbook) = match episode {
+            Some(was) if told.is_some() => (was.severity, was.notify, was.runbook),
+            _ => (alert.severity, alert.notify.clone(), alert.runbook.clone()),
         };
         let why = match (state, tell) {
             (AlertState::Firing, Some(AlertNotice::IsOver)) => {
@@ -175,7 +174,7 @@ impl ParsedAlert {
             }
             _ => why(),
         };
-        let told_last = told_last.filter(|_| tell.is_none());
+        let told_last = if tell.is_none() { told_last } else { None };
         let episode = Episode { state, since, why, severity, notify, runbook, tell, told, told_last };
         Some(AlertEvaluation { of: self, about: about.into(), episode, is_last })
     }
@@ -391,7 +390,7 @@ impl ConditionReadings {
 
 /// The value of a reading; `None` if it is unknown or based on too few requests.
 fn known(reading: &Reading, condition: &AlertCondition) -> Option<f64> {
-    reading.value.filter(|_| reading.requests >= condition.min_requests)
+    if reading.requests >= condition.min_requests { reading.value } else { None }
 }
 
 /// Returns all silences except those that only a newer binary can read.

@@ -98,7 +98,7 @@ fn reading(model: &Model, group: &QualityGroup, metric_name: &str) -> Reading {
     };
     let metric = group.metrics.iter().find(|metric| metric.name == metric_name);
     let interval = metric.and_then(|metric| metric.low.zip(metric.high));
-    let value = metric.and_then(|metric| metric.value).filter(|_| interval.is_some());
+    let value = if interval.is_some() { metric.and_then(|metric| metric.value) } else { None };
     let why = match (metric, value) {
         (_, Some(_)) => "",
         _ if group.labeled == 0 && group.measured == 0 && metric_name != Signal::LabelCoverage.name() => {

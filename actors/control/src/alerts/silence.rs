@@ -93,7 +93,10 @@ impl Kind for Silence {
         // The name of a silence for a segment has the segment's value, which comes from the requests of its model.
         let Some(silence) = spec else { return Subject::DataOf(None) };
         let only = silence.only.unwrap_or_default();
-        match super::model_in(&only).filter(|_| !only.is_empty()) {
+        if only.is_empty() {
+            return Subject::Cluster;
+        }
+        match super::model_in(&only) {
             Some(model) if names_segment(&only) => Subject::DataOf(Some(model.to_owned())),
             Some(model) => Subject::model(model),
             None => Subject::Cluster,

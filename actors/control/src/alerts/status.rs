@@ -104,7 +104,9 @@ fn missing_data(watched: &ParsedAlert, context: &mut EvaluationContext<'_>) -> O
     }
     let signal = condition.metric_name();
     let mut unknown = places.iter().map(|place| &seen.first.all[*place]).filter(|one| one.value.is_none());
-    if let Some(reading) = unknown.next().filter(|_| condition.signal.is_of_labels()) {
+    if let Some(reading) = unknown.next()
+        && condition.signal.is_of_labels()
+    {
         return Some(format!("{signal} has no data, so the alert is not evaluated: {}", reading.why));
     }
     Some(match condition.min_requests {

@@ -131,7 +131,10 @@ pub(super) fn adopt_last_run(one: &AutomationState) -> Option<DetailUpdate> {
 /// Repeats a failed run after the automation was corrected. An automation that polls a source does so at its next
 /// poll.
 pub(super) fn begin_for_correction(one: &AutomationState, now: StepTime) -> Option<DetailUpdate> {
-    let last = &one.runs.last().filter(|_| one.automation.when.source().is_none())?.run;
+    if one.automation.when.source().is_some() {
+        return None;
+    }
+    let last = &one.runs.last()?.run;
     let run = AutomationRun {
         cause: CHANGED.to_owned(),
         after: now.index.get(),
@@ -145,7 +148,10 @@ pub(super) fn begin_for_correction(one: &AutomationState, now: StepTime) -> Opti
 /// Begins a run if the alert of the automation fires anew. Alerts about its own rollouts do not count, because a
 /// rollout that fails would start the next one.
 pub(super) fn begin_for_alert(one: &AutomationState, state: &State, now: StepTime) -> Option<DetailUpdate> {
-    let name = one.automation.when.alert.as_deref().filter(|_| one.open().is_none())?;
+    let name = one.automation.when.alert.as_deref()?;
+    if one.open().is_some() {
+        return None;
+    }
     let key = ResourceKey { kind: Alert::NAME.parse().ok()?, name: name.parse().ok()? };
     let own = [one.name().to_owned(), short_name(one.name())].map(|name| format!("rollout {name}-"));
     let is_own = |about: &str| own.iter().any(|prefix| about.starts_with(prefix));

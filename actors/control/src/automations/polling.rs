@@ -141,7 +141,10 @@ pub(super) fn on_failure(one: &AutomationState, why: &str, now: StepTime) -> Opt
     let (known, why) =
         (PollFailure::of(&one.resource).unwrap_or_default(), shortened(why, WHY_CHARACTERS_MAX));
     if known.failures >= FAILURES_BEFORE_NOTIFYING {
-        let detail = one.resource.details.get(SOURCE).filter(|_| why != known.why)?;
+        if why == known.why {
+            return None;
+        }
+        let detail = one.resource.details.get(SOURCE)?;
         let is_old = now.log_micros.saturating_sub(detail.at.as_micros()) > REASON_AGE_MAX_MICROS;
         let is_outdated = is_old || detail.index < one.resource.revision;
         return is_outdated.then(|| update_failure(one, &PollFailure { why, tell: None, ..known }));

@@ -48,7 +48,8 @@ pub(super) fn status(one: &AutomationState, state: &State, now: StepTime) -> Opt
             RunStep::End(_) => return None,
         };
         ("running", run.run.began.clone(), reason)
-    } else if let Some(trouble) = PollFailure::of(resource).filter(|_| one.automation.when.source().is_some())
+    } else if let Some(trouble) = PollFailure::of(resource)
+        && one.automation.when.source().is_some()
     {
         ("failing", trouble.since, trouble.why)
     } else if let Some(missing) = missing(one, state) {

@@ -96,7 +96,10 @@ impl WebhookCall {
         if WORK_EVENTS.contains(&event) && (action != "completed" || work["conclusion"] != "success") {
             return Some("only a workflow or check that has completed successfully starts a run");
         }
-        let trigger = trigger.filter(|_| !event.is_empty())?;
+        if event.is_empty() {
+            return None;
+        }
+        let trigger = trigger?;
         let workflow = work["workflow_name"].as_str().or_else(|| work["name"].as_str());
         let pushed = || self.payload["ref"].as_str()?.strip_prefix("refs/heads/");
         let branch = work["head_branch"].as_str().or_else(|| work["check_suite"]["head_branch"].as_str());

@@ -81,12 +81,13 @@ fn failing_contacts(cluster: &ClusterView<'_>) -> Vec<Reading> {
 /// Returns the reason in a contact's status, if the contact is not ready.
 pub fn problem(contact: &Resource) -> Option<String> {
     let status = ContactStatus::of(contact)?;
-    status.reason.filter(|_| status.state != ContactState::Ready)
+    if status.state == ContactState::Ready { None } else { status.reason }
 }
 
 /// Returns the reason why the leader cannot tell the contact, as the contact's status says.
 pub fn why_unreachable(contact: &Resource) -> Option<String> {
-    problem(contact).filter(|_| ContactStatus::of(contact).is_some_and(|status| status.missing_on.is_none()))
+    let problem = problem(contact)?;
+    ContactStatus::of(contact)?.missing_on.is_none().then_some(problem)
 }
 
 pub(super) fn changes<'a>(

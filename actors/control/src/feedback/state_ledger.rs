@@ -181,7 +181,8 @@ impl Learner {
             return self.rollout.slice_of(draw.at);
         }
         let drawn = decision.drawn.map(|drawn| drawn.at());
-        let decided = drawn.into_iter().chain(counted.filter(|_| counts_missing(&self.rollout))).min();
+        let counted = if counts_missing(&self.rollout) { counted } else { None };
+        let decided = drawn.into_iter().chain(counted).min();
         decided.map_or(self.slice, |decided| self.rollout.slice_of(decided))
     }
 

@@ -65,7 +65,9 @@ impl Log {
             if place == missed.end && !missed.is_empty() {
                 successor.mark_gap(HOME).unwrap();
             }
-            if let Some(delta) = self.history.get(place).filter(|_| !missed.contains(&place)) {
+            if let Some(delta) = self.history.get(place)
+                && !missed.contains(&place)
+            {
                 let of_home = delta.iter().filter(|credits| credits.home == HOME);
                 let said: Vec<_> = of_home.map(|credits| (NOW, credits.clone())).collect();
                 successor.apply_credits(HOME, &said).unwrap();

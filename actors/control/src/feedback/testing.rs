@@ -77,9 +77,9 @@ impl ArmLookup for OneRollout {
             started_at: LogIndex::new(4),
             arm: Ordinal::new(if bucket.is_multiple_of(2) { 2 } else { 1 }),
             epoch: decision.epoch,
-            slice: match decided.filter(|_| self.by_decision) {
-                Some(decided) => (decided.as_micros() / 1_000_000) as u32,
-                None => 1,
+            slice: match decided {
+                Some(decided) if self.by_decision => (decided.as_micros() / 1_000_000) as u32,
+                _ => 1,
             },
             metric,
             clustered: true,

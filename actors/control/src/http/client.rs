@@ -147,7 +147,8 @@ impl Client {
             if status.is_success() {
                 return Ok((url, response));
             }
-            let location = headers::text(response.headers(), LOCATION).filter(|_| status.is_redirection());
+            let location =
+                if status.is_redirection() { headers::text(response.headers(), LOCATION) } else { None };
             let next = location.and_then(|location| url.join(location).ok());
             match next {
                 Some(next) if follows(request, status, &next) => url = resolve(&url, next.as_str())?,

@@ -40,7 +40,7 @@ impl Credentials {
         let (mut headers, mut secrets) = (HeaderMap::new(), Vec::new());
         for (name, mut value) in secret {
             let text = String::from_utf8_lossy(value.as_bytes()).into_owned();
-            let after_scheme = text.split_once(' ').filter(|_| name == AUTHORIZATION);
+            let after_scheme = if name == AUTHORIZATION { text.split_once(' ') } else { None };
             secrets.push(after_scheme.map_or(text.as_str(), |(_, secret)| secret).to_owned());
             value.set_sensitive(true);
             headers.append(name, value);

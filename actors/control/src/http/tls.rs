@@ -29,7 +29,10 @@ pub(crate) fn client_config(
     identity: Option<&ClientCertificate>,
 ) -> Result<ClientConfig, ErrorKind> {
     let mut roots = RootCertStore::empty();
-    let named = ca_file.filter(|_| is_needed).map(certificates).transpose()?.unwrap_or_default();
+    let named = match ca_file {
+        Some(file) if is_needed => certificates(file)?,
+        _ => Vec::new(),
+    };
     if is_needed {
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         roots.add_parsable_certificates(named.iter().cloned());
@@ -49,7 +52,10 @@ pub(crate) fn client_config(
         let usual = usual.map_err(|error| ErrorKind::Configuration(error.to_string()))?;
         builder.dangerous().with_custom_certificate_verifier(Arc::new(WithSelfSigned { usual, named }))
     };
-    let Some(ClientCertificate { certificate_file, key_file, .. }) = identity.filter(|_| is_needed) else {
+    if !is_needed {
+        return Ok(builder.with_no_client_auth());
+    }
+    let Some(ClientCertificate { certificate_file, key_file, .. }) = identity else {
         return Ok(builder.with_no_client_auth());
     };
     let key = PrivateKeyDer::from_pem_file(key_file);

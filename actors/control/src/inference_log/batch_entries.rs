@@ -208,10 +208,10 @@ impl SplitTensor {
     fn new(mut form: Tensor, rows: usize) -> Self {
         let (raw, missing) = (std::mem::take(&mut form.raw), std::mem::take(&mut form.missing));
         // The answer to a single row may lack the axis of rows.
-        let Some(first) = form.shape.first_mut().filter(|_| rows > 1) else {
-            return Self { form, rows: vec![raw], missing };
-        };
-        *first = 1;
+        match form.shape.first_mut() {
+            Some(first) if rows > 1 => *first = 1,
+            _ => return Self { form, rows: vec![raw], missing },
+        }
         let lengths: Vec<usize> = if form.datatype == "BYTES" {
             let elements: Vec<usize> =
                 bytes_elements::split(&raw).map(|text| size_of::<u32>() + text.len()).collect();

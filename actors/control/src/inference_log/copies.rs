@@ -146,7 +146,10 @@ impl InferenceLogInner {
         choice: &TableChoice,
     ) -> Result<(), CopyError> {
         let wanted = offered.newer_than(&self.stamps_of(node).unwrap_or_default(), choice);
-        let Some(choice) = wanted.filter(|_| node != self.consensus.node_id()) else { return Ok(()) };
+        let Some(choice) = wanted else { return Ok(()) };
+        if node == self.consensus.node_id() {
+            return Ok(());
+        }
         let (incoming, listing) = self.fetch_aside(holder, node, &self.copy_of(node), &choice).await?;
         let fetched = TableStamps::of_listing(&listing).unwrap_or_default().part(&choice);
         let (_writing, _copying) = (self.writing.lock().await, self.copying.lock().await);
@@ -213,12 +216,12 @@ impl InferenceLogInner {
         let (tables, mut copies) = (self.own_tables(), self.kept_copies()?);
         copies.values_mut().for_each(|stamps| stamps.retain(|table| choice.has(table)));
         let places = tables.iter().cloned().chain(copies.keys().map(|node| self.copy_of(*node)));
-        let places = places.filter(|_| *choice != TableChoice::All);
+        let places = if *choice == TableChoice::All { Vec::new() } else { places.collect() };
         Ok(RecordFilesResponse {
             files: tables.as_deref().map(|it| files_of(it, choice)).transpose()?.unwrap_or_default(),
-            models: Vec::from_iter(add_models_with_tables(BTreeSet::new(), places)?),
+            models: Vec::from_iter(add_models_with_tables(BTreeSet::new(), places.iter())?),
             missing: self.missing(),
-            stamp: tables.filter(|_| !self.forwards_journal()).map(|_| stamp_to_wire(stamp)),
+            stamp: (tables.is_some() && !self.forwards_journal()).then(|| stamp_to_wire(stamp)),
             copies: stamps_to_wire(&copies),
             ..RecordFilesResponse::default()
         })

@@ -70,7 +70,7 @@ fn shadow(captured: CapturedShadow, hasher: &Hasher, cache: &mut RulesCache) -> 
     let kept = Redactor { rules: cache.get(&rules, &shadow), hasher };
     let tensors = kept.declared_outputs(&response);
     let first = tensors.first().and_then(|(_, tensor)| tensor.shape.first().copied());
-    let rows = first.filter(|_| kept.rules.has_rows).and_then(|rows| u32::try_from(rows).ok());
+    let rows = if kept.rules.has_rows { first.and_then(|rows| u32::try_from(rows).ok()) } else { None };
     let mut logged_outputs = kept.all(tensors, &kept.rules.outputs, false);
     InputGaps::of_outputs(&response).mark(&mut logged_outputs);
     Shadow {
@@ -198,7 +198,7 @@ impl Redactor<'_> {
         // A refused request may claim any number of rows, so the number is limited by the bytes that are there.
         let bytes = tensors.iter().filter_map(|(_, tensor)| tensor.raw.as_ref()).map(Bytes::len).max();
         let is_there = |rows: &u32| *rows as usize <= bytes.unwrap_or_default().max(gaps.list_rows());
-        let rows = first.filter(|_| is_batch).and_then(|rows| u32::try_from(rows).ok());
+        let rows = if is_batch { first.and_then(|rows| u32::try_from(rows).ok()) } else { None };
         let rows = candidates.or_else(|| rows.filter(is_there)).unwrap_or(1);
         tensors.retain(|(name, tensor)| {
             !self.rules.hidden_matrices.iter().any(|matrix| matrix.is(name, tensor.shape))
@@ -230,8 +230,12 @@ impl Redactor<'_> {
 
     /// Leaves out the `values` that a stream has made from fields that are dropped or hashed.
     pub(super) fn without_mapped(&self, captured: &Captured, mut values: Prediction) -> Prediction {
-        let mapped = captured.mapped.as_ref().filter(|_| captured.rules.hides_values());
-        let maps = mapped.and_then(|text| serde_json::from_str::<Vec<(Vec<String>, String)>>(text).ok());
+        let maps = match &captured.mapped {
+            Some(text) if captured.rules.hides_values() => {
+                serde_json::from_str::<Vec<(Vec<String>, String)>>(text).ok()
+            }
+            _ => None,
+        };
         let Some(mut maps) = maps else { return values };
         maps.retain(|(fields, input)| {
             names::reveals(input, fields, (&self.rules.dropped, &self.rules.hashed))
@@ -361,9 +365,10 @@ impl Redactor<'_> {
 
 /// Converts whole numbers of another type. `None` for other elements, and if a number is too large.
 fn as_int64(datatype: DataType, raw: &Bytes) -> Option<Bytes> {
-    let size = datatype
-        .element_bytes()
-        .filter(|_| !datatype.is_float() && !matches!(datatype, DataType::Bool | DataType::Int64))?;
+    if datatype.is_float() || matches!(datatype, DataType::Bool | DataType::Int64) {
+        return None;
+    }
+    let size = datatype.element_bytes()?;
     let number = |element| i64::try_from(integer(datatype, element)?).ok().map(i64::to_le_bytes);
     Some(raw.chunks_exact(size).map(number).collect::<Option<Vec<_>>>()?.into_flattened().into())
 }

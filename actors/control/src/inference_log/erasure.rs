@@ -81,7 +81,7 @@ impl InferenceLog {
         }
         // Another node may have the column. Otherwise only the other stores are searched, and only for the ids that the
         // log lacks: the rest of the condition cannot be judged, and `typo IS NULL` would match every row.
-        let missing = found.missing.first().filter(|_| problems.is_empty()).cloned();
+        let missing = if problems.is_empty() { found.missing.first().cloned() } else { None };
         let is_understood = found.requests.is_empty()
             && found.missing.iter().all(|missing| found.ids.iter().any(|(column, _)| column == missing));
         if missing.is_some() {

@@ -115,9 +115,12 @@ impl InferenceLog {
                 false => peers::list_copies(&record.peers, holder).await.ok()?.remove(&member),
             }
         };
-        let holders =
-            staying(&state, &health, me, member).into_iter().filter(|_| needs_copy && handed_over.is_some());
-        let newest_copy = join_all(holders.map(ask)).await.into_iter().flatten().map(|it| it.all).max();
+        let newest_copy = if needs_copy && handed_over.is_some() {
+            let holders = staying(&state, &health, me, member).into_iter();
+            join_all(holders.map(ask)).await.into_iter().flatten().map(|it| it.all).max()
+        } else {
+            None
+        };
         Ok(LogHoldings { models, handed_over, needs_copy, newest_copy })
     }
 }

@@ -133,7 +133,10 @@ pub(super) fn decode(
 /// Leaves the elements of all rows in the tensor, or no contents if it is malformed. Returns the length of each row,
 /// and the positions of missing strings.
 fn unpack_lists(tensor: &mut MessageTensor<'_>, packing: Packing) -> Option<(Vec<i64>, Vec<usize>)> {
-    let packed = tensor.raw.take().filter(|_| tensor.data_type() == Some(DataType::Bytes))?;
+    let packed = tensor.raw.take()?;
+    if tensor.data_type() != Some(DataType::Bytes) {
+        return None;
+    }
     let lengths = packing.lengths(&packed)?.into_iter().map(|it| it.map_or(-1, |length| length as i64));
     let rows: Vec<&[u8]> = bytes_elements::slices(&packed).filter(|row| *row != MISSING_TEXT).collect();
     let (raw, missing) = match packing.data_type {

@@ -94,7 +94,7 @@ fn columns(one: &Captured) -> Option<[&[Column]; 2]> {
     let is_plain = one.notes.is_none()
         && one.list.is_none()
         && !response.parameters.contains_key(MLFLOW_BINARY_PARAMETER);
-    Some([one.request.columns()?, response.columns()?]).filter(|_| is_plain)
+    is_plain.then_some([one.request.columns()?, response.columns()?])
 }
 
 /// A conversion succeeds or fails for a whole tensor, so it would let one request change how another is logged.

@@ -28,7 +28,9 @@ pub(super) fn add_items(logged: &mut Prediction, list: &ServedList, field: &str,
         let Some(text) = id.text() else { continue };
         let key = redactor.hasher.hash(text);
         let shown = if is_hashed { Some(key.clone()) } else { String::from_utf8(text.to_vec()).ok() };
-        logged.items.extend(shown.filter(|_| !is_dropped).map(|shown| (*row as u32, shown)));
+        if !is_dropped {
+            logged.items.extend(shown.map(|shown| (*row as u32, shown)));
+        }
         if seen.insert(text) {
             logged.item_keys[*row] = key;
         }
@@ -46,7 +48,10 @@ pub(super) fn spread(logged: &mut Prediction, list: &ServedList, version: &Route
         |name: &str| among(&signature.inputs, name).or_else(|| Some(version.schema.input_type(name)?.1));
     let (mut room, omissions) = (REPEATED_BYTES_MAX, &mut logged.omissions);
     let mut stays = |tensor: &mut Tensor, declared: Option<&[i64]>| {
-        let Some(declared) = declared.filter(|_| !tensor.shape.is_empty()) else { return true };
+        let Some(declared) = declared else { return true };
+        if tensor.shape.is_empty() {
+            return true;
+        }
         let is_of_items = list.item_axis.is_in(declared);
         tensor.depth = depth(declared, is_of_items);
         let outcome = match is_of_items {

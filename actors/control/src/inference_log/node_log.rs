@@ -424,7 +424,10 @@ impl InferenceLogInner {
     pub(super) fn recorded_models(&self, places: &[String]) -> io::Result<BTreeSet<String>> {
         let state = &self.consensus.applied().state;
         let logging = all_of::<Capture>(state).map(|capture| capture.key.name.to_string());
-        add_models_with_tables(logging.collect(), places.iter().filter(|_| self.config.place.is_none()))
+        if self.config.place.is_some() {
+            return Ok(logging.collect());
+        }
+        add_models_with_tables(logging.collect(), places.iter())
     }
 }
 
@@ -445,7 +448,11 @@ pub(super) fn add_models_with_tables(
                 .ok()
                 .filter(|name| is_of_model(name) && !models.contains(name));
             // Looking for a table that does not exist leaves an empty folder.
-            models.extend(name.filter(|_| table.path().join(DELTA_LOG).exists()));
+            if let Some(name) = name
+                && table.path().join(DELTA_LOG).exists()
+            {
+                models.insert(name);
+            }
         }
     }
     Ok(models)

@@ -131,9 +131,10 @@ impl PeerRecord for PeerRecordService {
             0 => record.own_tables(),
             node => Some(record.copy_of(NodeId::new(node))),
         };
-        let tables = tables
-            .filter(|_| is_below(&path))
-            .ok_or_else(|| Status::invalid_argument("there is no such file of a table here"))?;
+        let tables = match tables {
+            Some(tables) if is_below(&path) => tables,
+            _ => return Err(Status::invalid_argument("there is no such file of a table here")),
+        };
         let file = tokio::fs::File::open(tables.join(path)).await;
         let file = file.map_err(|error| Status::not_found(error.to_string()))?;
         let chunks = futures::stream::try_unfold(file, |mut file| async move {

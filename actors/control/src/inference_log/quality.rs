@@ -107,7 +107,7 @@ impl InferenceLog {
         let (hashed, dropped) = capture.map(|(_, capture)| (capture.hash, capture.drop)).unwrap_or_default();
         // The labels of a prediction are logged later than it.
         let labelled_within =
-            request.query.after.filter(|_| request.query.labels.is_none()).map_or(0, micros);
+            if request.query.labels.is_none() { request.query.after.map_or(0, micros) } else { 0 };
         let period = request.query.from_us..request.query.until_us.saturating_add(labelled_within);
         let lost = record.note_on_losses(&[&request.model], &period);
         let hash_key = hash_key(&record.consensus);

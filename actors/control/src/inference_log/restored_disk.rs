@@ -82,7 +82,10 @@ impl Start {
 impl InferenceLogInner {
     /// Must precede each change of the rows on this disk, except by retention. The caller must hold `writing`.
     pub(super) async fn mark_change(&self) -> io::Result<()> {
-        let Some(tables) = self.own_tables().filter(|_| !self.forwards_journal()) else { return Ok(()) };
+        let Some(tables) = self.own_tables() else { return Ok(()) };
+        if self.forwards_journal() {
+            return Ok(());
+        }
         let (mark, file) =
             (self.mark_of(self.consensus.node_id(), self.next_stamp()), self.folder.join(MARK));
         let write = move || mark.write(&tables.join(OWNER)).and_then(|_| mark.write(&file))?.sync_data();
@@ -114,10 +117,12 @@ impl InferenceLogInner {
         let (heard, silent) = self.others();
         let answers = self.tell(heard.into_iter().chain(silent.into_keys()).collect(), change).await;
         let is_older = self.disk.state.lock().older.iter().any(|start| start.last_change == change);
-        let (mut own, answers) = (TableStamps::of_all(change), answers.into_iter().filter(|_| is_older));
-        for (holder, offered) in answers {
-            if let Err(error) = self.take_back(holder, &offered, &mut own).await {
-                tracing::warn!(%holder, %error, "rows that this disk lacks cannot be copied from another node");
+        if is_older {
+            let mut own = TableStamps::of_all(change);
+            for (holder, offered) in answers {
+                if let Err(error) = self.take_back(holder, &offered, &mut own).await {
+                    tracing::warn!(%holder, %error, "rows that this disk lacks cannot be copied from another node");
+                }
             }
         }
         self.report_older_disk().await;

@@ -127,9 +127,11 @@ impl InferenceLogInner {
             Store::Labels if model.is_empty() => return Ok(0),
             Store::Labels => (labels_table(model), erased_rows::labels(erasure)),
             Store::Shadows => (SHADOWS.to_owned(), erased_rows::rows(erasure)),
-            Store::Backgrounds => match erasure.condition.as_ref().filter(|_| origin == Origin::ThisNode) {
-                Some(condition) => return self.forget_in_backgrounds(model, condition).await,
-                None => return Ok(0),
+            Store::Backgrounds => match &erasure.condition {
+                Some(condition) if origin == Origin::ThisNode => {
+                    return self.forget_in_backgrounds(model, condition).await;
+                }
+                _ => return Ok(0),
             },
             Store::Predictions => (model.to_owned(), Vec::from_iter(erasure.condition.clone())),
         };

@@ -109,7 +109,10 @@ impl Attempt {
 
     /// Identifies this attempt at a partition, if its predictions go into the inference log.
     pub(super) fn logged(&self) -> Option<LoggedAttempt> {
-        let stored = self.assignment.partition().filter(|_| self.assignment.is_captured())?;
+        let stored = self.assignment.partition()?;
+        if !self.assignment.is_captured() {
+            return None;
+        }
         Some(LoggedAttempt { node: stored.part.on?.node, token: stored.index.get() })
     }
 

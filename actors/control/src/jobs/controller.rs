@@ -148,10 +148,13 @@ fn status(
     let (resource, job) = (&parsed.resource, parsed.job.as_ref()?);
     let next = job.schedule.is_some().then(|| cron::due(job, now.wall, now.wall).next);
     let (state, since, reason) = match (active_run(&parsed.runs), parsed.runs.last()) {
-        (Some(run), _) => match access_problem(workers, job).filter(|_| knows_all) {
-            None if !run.run.began.is_empty() => ("running", run.run.began.clone(), String::new()),
-            problem => ("waiting", run.run.due_since().to_owned(), problem.unwrap_or_default()),
-        },
+        (Some(run), _) => {
+            let problem = if knows_all { access_problem(workers, job) } else { None };
+            match problem {
+                None if !run.run.began.is_empty() => ("running", run.run.began.clone(), String::new()),
+                problem => ("waiting", run.run.due_since().to_owned(), problem.unwrap_or_default()),
+            }
+        }
         (None, Some(run)) => (run.run.state.name(), run.run.ended.clone(), run.run.why.clone()),
         (None, None) => ("ready", String::new(), String::new()),
     };

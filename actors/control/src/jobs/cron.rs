@@ -30,7 +30,7 @@ pub(super) fn check(schedule: &str) -> Result<(), String> {
 /// Returns the run that is due now. `last` is the time of the run before it, or the time at which the
 /// schedule was declared.
 pub(super) fn due(job: &Job, last: Timestamp, now: Timestamp) -> DueRuns {
-    let schedule = job.schedule.as_deref().filter(|_| !job.is_stream());
+    let schedule = if job.is_stream() { None } else { job.schedule.as_deref() };
     let Some(cron) = schedule.and_then(|schedule| parse(schedule).ok()) else { return DueRuns::default() };
     let (latest, next) = around(&cron, &now.to_zoned(job.zone()));
     let latest = latest.filter(|latest| *latest > last);
@@ -80,9 +80,8 @@ pub(super) fn time_for(job: &Job, text: &str) -> Option<Timestamp> {
         Err(_) => text.parse().ok()?,
     };
     // Rounding up could lead into the next day.
-    Timestamp::from_second(at.as_second())
-        .ok()
-        .filter(|_| (1970..=9998).contains(&at.to_zoned(job.zone()).year()))
+    let second = Timestamp::from_second(at.as_second()).ok()?;
+    (1970..=9998).contains(&at.to_zoned(job.zone()).year()).then_some(second)
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -298,10 +298,12 @@ impl Job {
 
     /// The SQL whose placeholders are filled, by the name of its field. Otherwise `'{date}'` may be a JSON path.
     fn sql_with_placeholders(&self) -> impl Iterator<Item = (&'static str, &String)> {
-        let fields = [("query", &self.query), ("where", &self.filter)].into_iter();
-        fields
-            .filter(|_| self.placeholders == Some(true))
-            .filter_map(|(field, sql)| Some((field, sql.as_ref()?)))
+        let fields = if self.placeholders == Some(true) {
+            vec![("query", &self.query), ("where", &self.filter)]
+        } else {
+            Vec::new()
+        };
+        fields.into_iter().filter_map(|(field, sql)| Some((field, sql.as_ref()?)))
     }
 
     /// Whether its `query` or `where` has the time of the run.
@@ -530,12 +532,10 @@ impl Kind for Job {
     }
 
     fn summary(&self) -> String {
-        let schedule = self
-            .schedule
-            .as_ref()
-            .filter(|_| !self.is_stream())
-            .map(|schedule| format!(", at {schedule}"))
-            .unwrap_or_default();
+        let schedule = match &self.schedule {
+            Some(schedule) if !self.is_stream() => format!(", at {schedule}"),
+            _ => String::new(),
+        };
         format!("{} from {} to {}{schedule}", self.model, self.from.all().join(", "), self.to)
     }
 }

@@ -42,7 +42,10 @@ pub fn period_of(job: &Job, run: &Run) -> String {
     }
     let is_cut =
         !job.only_new && (finest(inputs(job).into_iter()).is_some() || job.write == Some(Write::Replace));
-    form(job).filter(|_| is_cut).map_or_else(|| run.at.clone(), |form| job.fill(form, run))
+    match form(job) {
+        Some(form) if is_cut => job.fill(form, run),
+        _ => run.at.clone(),
+    }
 }
 
 /// A period whose newest run has failed or was cancelled.

@@ -188,7 +188,7 @@ fn scheduled_runs(parsed: &ParsedJob, now: SchedulerTime) -> Vec<DetailUpdate> {
     let Some(job) = parsed.job.as_ref().filter(|job| job.schedule.is_some() && !resource.is_terminating)
     else {
         // A schedule that comes back must not make up for the time without it.
-        let stored = resource.details.get_key_value(SCHEDULE).filter(|_| parsed.job.is_some());
+        let stored = if parsed.job.is_some() { resource.details.get_key_value(SCHEDULE) } else { None };
         return Vec::from_iter(stored.map(|(about, detail)| delete_detail(resource, about, detail)));
     };
     let stored = resource.details.get(SCHEDULE);
@@ -303,9 +303,8 @@ fn termination(parsed: &ParsedJob, stored: &StoredRun, now: SchedulerTime) -> Op
     let commits_its_plan = run.state == RunStage::Committing && run.has_target;
     let why = cancellation(resource, run).filter(|why| *why != CHANGED || !commits_its_plan);
     // A job that this binary cannot read can still be deleted.
-    if let Some(why) = why
-        .or_else(|| run.is_stale.then_some(STALE))
-        .filter(|_| parsed.job.is_some() || resource.is_terminating)
+    if let Some(why) = why.or_else(|| run.is_stale.then_some(STALE))
+        && (parsed.job.is_some() || resource.is_terminating)
     {
         return match parsed.job.as_ref().is_some_and(|job| successor::is_needed(parsed, job, stored)) {
             true => Some(Termination::Replace(why)),

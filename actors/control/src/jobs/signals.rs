@@ -60,7 +60,10 @@ fn failed_jobs(cluster: &ClusterView<'_>) -> Vec<Reading> {
 fn retrying_jobs(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let retrying = |job: &Arc<Resource>| {
         let runs = runs_of(job);
-        let stored = active_run(&runs).filter(|_| spec_of::<Job>(job).is_some_and(|it| !it.is_stream()))?;
+        let stored = active_run(&runs)?;
+        if spec_of::<Job>(job)?.is_stream() {
+            return None;
+        }
         let open = stored.parts.values().map(|it| &it.part).filter(|part| part.pieces.is_empty());
         let mut failures =
             [(stored.run.tries, &stored.run.why)].into_iter().chain(open.map(|it| (it.tries, &it.why)));

@@ -43,7 +43,9 @@ pub(super) async fn isolate<Call: Future<Output = Result<Vec<StoredRow>, CallFai
 ) -> Result<Vec<StoredRow>, String> {
     let mut calls_left = CALLS_MAX;
     // In an outage, a server gets one further call and not dozens.
-    if let Some(known) = answered.as_ref().filter(|_| entities.len() > 1) {
+    if let Some(known) = answered.as_ref()
+        && entities.len() > 1
+    {
         call(vec![known.clone()]).await.map_err(CallFailure::into_text)?;
         calls_left -= 1;
     }

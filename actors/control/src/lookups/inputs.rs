@@ -150,7 +150,10 @@ fn always_default(cluster: &ClusterView<'_>) -> Vec<Reading> {
             if others > 0 { format!(" ({others} more inputs are like this)") } else { String::new() };
         Some(Reading::fact(ObjectRef::resource(Inputs::NAME, model.name.as_str()), first + &others))
     };
-    all_of::<Inputs>(cluster.state).filter(|_| !reports.is_empty()).filter_map(reading).collect()
+    if reports.is_empty() {
+        return Vec::new();
+    }
+    all_of::<Inputs>(cluster.state).filter_map(reading).collect()
 }
 
 /// `apply` refuses these bindings, but a version can be pushed, or a model created, after they were declared.

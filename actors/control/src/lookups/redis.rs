@@ -119,7 +119,9 @@ impl RedisClient {
         let is_forbidden =
             |reply: &Reply| matches!(reply, Ok(Value::ServerError(error)) if error.code() == "NOPERM");
         let mut replies = self.replies(core, ids, fields, until).await?;
-        if let Some(readable) = self.readable.get().filter(|_| replies.iter().all(is_forbidden)) {
+        if let Some(readable) = self.readable.get()
+            && replies.iter().all(is_forbidden)
+        {
             replies = self.replies(core, &[ids, &[readable]].concat(), fields, until).await?;
         }
         let read = replies.iter().position(|reply| matches!(reply, Ok(Value::Array(_))));

@@ -66,7 +66,9 @@ impl Quality {
                 let weight = stage.weights.iter().find(|(ordinal, _)| *ordinal == other.ordinal);
                 let served = 1.0 - weight.map_or(0.0, |(_, weight)| f64::from(weight.get()) / 1e6);
                 let reason = why_not_replayed(&version.signature, &capture.hash, &capture.drop);
-                if let Some(reason) = reason.filter(|_| served < COMPARED_SHARE_MIN) {
+                if let Some(reason) = reason
+                    && served < COMPARED_SHARE_MIN
+                {
                     return Err(format!(
                         "version {} cannot be replayed on the requests of {}: {reason}, with `blueGreen.validate`",
                         version.label, other.label

@@ -41,22 +41,23 @@ impl Meaning {
         let OutputRef { output, element } =
             OutputRef::parse(written, |name| outputs.iter().any(|it| it.name == name));
         let known = known.iter().find(|it| it.output.eq_ignore_ascii_case(output));
-        let known = known.filter(|_| quality.classes.is_empty() && !is_regression);
+        let known = if quality.classes.is_empty() && !is_regression { known } else { None };
         let classes = known
             .map_or_else(|| quality.classes.iter().map(ClassLabel::text).collect(), |it| it.classes.clone());
         let has_columns = element.is_none()
             && outputs.iter().any(|it| it.name == output && matches!(it.shape[..], [_, (2..)]));
-        let missing = quality.missing.as_ref().filter(|_| positive.is_none()).map(ClassLabel::text);
+        let missing = if positive.is_none() { quality.missing.as_ref().map(ClassLabel::text) } else { None };
         let is_stated = !quality.classes.is_empty() || quality.threshold.is_some();
-        let default =
-            positive_column(classes.get(1).map(String::as_str), missing.as_deref().filter(|_| !is_stated));
+        let hint = if is_stated { None } else { missing.as_deref() };
+        let default = positive_column(classes.get(1).map(String::as_str), hint);
         let own = match (element, known.and_then(|it| it.pick.as_ref())) {
             (Some(Element::Class(class)), _) => Some(class.to_owned()),
             (Some(Element::Position(position)), _) => {
                 usize::try_from(position - 1).ok().and_then(|at| classes.get(at)).cloned()
             }
             (None, Some(pick)) => pick.class.clone(),
-            (None, None) => classes.get(default).filter(|_| classes.len() == 2).cloned(),
+            (None, None) if classes.len() == 2 => classes.get(default).cloned(),
+            (None, None) => None,
         };
         let positive = positive.or(own);
         let has_classes = has_columns

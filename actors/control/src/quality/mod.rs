@@ -260,7 +260,7 @@ impl Quality {
 
     /// Set if the model's rankings are measured. With a `task`, its returned rows are measured one by one.
     pub fn ranking(&self, state: &State, model: &str) -> Option<Ranking> {
-        Ranking::of_model(state, model).filter(|_| self.task.is_none())
+        if self.task.is_none() { Ranking::of_model(state, model) } else { None }
     }
 
     fn table(&self) -> Option<&LabelSource> {

@@ -174,11 +174,11 @@ pub fn for_alerts(
             .iter()
             .any(|signal| if is_custom { *signal == Signal::CustomMetric } else { signal.name() == name })
     };
-    let segments =
-        response.segments.into_iter().filter(|_| !segment_signals.is_empty()).map(|mut segment| {
-            segment.metrics.retain(|metric| is_watched(&metric.name));
-            segment
-        });
+    let segments = if segment_signals.is_empty() { Vec::new() } else { response.segments };
+    let segments = segments.into_iter().map(|mut segment| {
+        segment.metrics.retain(|metric| is_watched(&metric.name));
+        segment
+    });
     MeasuredQuality {
         model_id,
         over_ms,

@@ -185,7 +185,10 @@ impl ServiceClient {
 
     /// `None` if the server is not Triton, or does not show its configuration.
     async fn read_config(&self, endpoint: &Endpoint) -> Option<ServerConfig> {
-        let address = address_of(endpoint).ok().filter(|_| self.spec.format.has_tensors())?;
+        if !self.spec.format.has_tensors() {
+            return None;
+        }
+        let address = address_of(endpoint).ok()?;
         let is_grpc = self.spec.format == Format::V2Grpc;
         let request = if is_grpc { grpc(address.grpc_config()) } else { Request::get(&address.config_url()) };
         ServerConfig::read(&self.ask(endpoint, request).await.ok()?, is_grpc)
@@ -229,7 +232,10 @@ impl ServiceClient {
     /// If BentoML has answered the sample, records the description of the method that its client needs.
     async fn add_bentoml_route(&self, endpoint: &Endpoint, response: &Response, answer: &mut RemoteAnswer) {
         let is_bentoml = response.headers.keys().any(|name| name.as_str().starts_with("x-bentoml-"));
-        let Some(exchange) = answer.exchange.as_mut().filter(|_| is_bentoml) else { return };
+        if !is_bentoml {
+            return;
+        }
+        let Some(exchange) = answer.exchange.as_mut() else { return };
         let path = endpoint.url.path();
         // A proxy may have added a prefix to the method's route.
         for (start, _) in path.match_indices('/') {

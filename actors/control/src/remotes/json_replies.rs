@@ -40,7 +40,8 @@ pub(super) fn relayed(
 ) -> RemoteAnswer {
     let parsed = python_json::from_slice::<Value>(&reply.bytes).ok();
     let is_rewritten = parsed.as_ref().is_some_and(|answer| is_rewritten(format, envelope, answer));
-    let as_text = || str::from_utf8(&reply.bytes).ok().filter(|_| format == Format::Json).map(Value::from);
+    let as_text =
+        || if format == Format::Json { str::from_utf8(&reply.bytes).ok().map(Value::from) } else { None };
     let rows = match format {
         Format::Json | Format::Row => body.rows,
         _ => body.rows.or(Some(1)),

@@ -56,7 +56,9 @@ impl<'a> RowWriter<'a> {
 
     /// The error names an input that JSON cannot hold.
     fn write_row(&mut self, json: &mut String) -> Result<(), String> {
-        if let Some(row) = self.written.next().filter(|_| self.has_names) {
+        if let Some(row) = self.written.next()
+            && self.has_names
+        {
             json.push_str(row);
             return Ok(());
         }
@@ -86,8 +88,8 @@ fn write_cell(
     if let Some((length, inner)) = shape.split_first() {
         return write_list(*length as usize, json, |_, json| write_cell(own, inner, writer, json));
     }
-    if let Some((float, rest)) =
-        writer.rest.split_first_chunk::<8>().filter(|_| writer.data_type == DataType::Fp64)
+    if let Some((float, rest)) = writer.rest.split_first_chunk::<8>()
+        && writer.data_type == DataType::Fp64
     {
         if f64::from_le_bytes(*float).is_infinite() {
             return Err("an infinite number");

@@ -140,8 +140,8 @@ impl Kind for Remote {
         }
         self.url.check("spec.url", &["http", "https"])?;
         if let Address::Plain(url) = &self.url
-            && let Some(Err(problem)) =
-                url.parse().ok().filter(|_| self.format.has_tensors()).map(|url| ModelAddress::of(&url))
+            && self.format.has_tensors()
+            && let Some(Err(problem)) = url.parse().ok().map(|url| ModelAddress::of(&url))
         {
             return wrong("url", problem);
         }

@@ -71,7 +71,8 @@ pub fn analyze(
                                 .push(UnmetCondition::LeadWithinPeriods { arm: winner.arm, rival: *rival });
                         }
                     }
-                    (version_of(bandit, winner.arm).filter(|_| waiting.is_empty()), waiting)
+                    let version = if waiting.is_empty() { version_of(bandit, winner.arm) } else { None };
+                    (version, waiting)
                 }
                 StopVerdict::Wait(waiting) => (None, waiting),
             }
@@ -223,7 +224,11 @@ mod tests {
                 let count = i64::from(weight / 400);
                 let rate = if version == CANDIDATE { 1.2 * base_rate } else { base_rate };
                 world.requests(version, 1, 0, Duration::from_millis(1));
-                world.rewards(version, count, (0..count).filter(|_| random.random_bool(rate)).count() as i64);
+                world.rewards(
+                    version,
+                    count,
+                    (0..count).map(|_| i64::from(random.random_bool(rate))).sum::<i64>(),
+                );
             }
             world.pass(Duration::from_mins(2));
             match world.look().command {

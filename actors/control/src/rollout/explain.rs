@@ -247,7 +247,7 @@ fn finished(
 ) -> Result<Explanation, ExplainError> {
     let replayed = replay(model, decision)?;
     let drawn = decision.rule.is_none() && (decision.enrolment.is_some() || decision.arm.is_some());
-    let rollout = model.rollout.as_ref().filter(|_| drawn);
+    let rollout = if drawn { model.rollout.as_ref() } else { None };
     if let Some(rollout) = rollout {
         steps.push(RoutingStep::Enrolment {
             rollout: rollout.name.clone(),
@@ -256,7 +256,7 @@ fn finished(
             stable: label(&rollout.stable),
         });
     }
-    let arm = rollout.filter(|_| decision.arm.is_some()).zip(replayed.as_ref());
+    let arm = if decision.arm.is_some() { rollout.zip(replayed.as_ref()) } else { None };
     let arm = arm.and_then(|(rollout, (version, _))| rollout.arm_name(version.id.ordinal)).map(str::to_owned);
     if let Some((bucket, (version, _))) = decision.arm.zip(replayed.as_ref())
         && drawn

@@ -105,7 +105,7 @@ pub fn judge(
             let context = GateInput { rollout, stage, measures, version: *version };
             let (effect, uses_lookback) = (context.effect(gate), context.uses_lookback(&gate.test));
             let whole = context.judge(gate);
-            let lately = lately.get(&gate.window).filter(|_| has_window(&gate.test));
+            let lately = if has_window(&gate.test) { lately.get(&gate.window) } else { None };
             let (judgement, span) = match lately {
                 None => (whole, GateWindow::Stage),
                 Some(lately) => {
@@ -355,7 +355,8 @@ impl GateInput<'_> {
         let nothing = starling_statistics::sums::ArmSums::default();
         let sums = |version| self.measures.rewards.get(&version).unwrap_or(&nothing);
         // A bandit keeps all its weights in one stratum.
-        let slices = |version| self.measures.slices.get(&version).filter(|_| !self.rollout.is_clustered());
+        let slices =
+            |version| if self.rollout.is_clustered() { None } else { self.measures.slices.get(&version) };
         let periods = slices(self.rollout.stable())
             .zip(slices(self.version))
             .and_then(|arms| by_period(arms.into(), BatchNumber(0)).ok());

@@ -94,7 +94,7 @@ impl Lookback {
         if micros_between(began, now) <= window.as_micros() {
             return None;
         }
-        let marks = self.marks.get(&window).filter(|_| self.of == Some(began));
+        let marks = if self.of == Some(began) { self.marks.get(&window) } else { None };
         let Some(mark) = marks.and_then(VecDeque::front) else {
             return Some(LastWindow { measures: Measures::default(), only: Some(Duration::ZERO) });
         };

@@ -73,7 +73,9 @@ async fn measure(
         match concluded {
             Ok(mut verdict) => {
                 let level = controller.consensus.applied().state.cluster.feature_level;
-                verdict.reason = verdict.reason.filter(|_| level >= VERDICT_REASONS_SINCE);
+                if level < VERDICT_REASONS_SINCE {
+                    verdict.reason = None;
+                }
                 let (name, run) = (rollout.name.clone(), rollout.started_at);
                 controller.propose(RolloutCommand::RecordVerdict { name, run, verdict }).await;
             }

@@ -31,7 +31,10 @@ pub fn units_by_arm(
             }
         }
         units -= &seen;
-        let Some(known) = stretch.first().filter(|_| !units.is_empty()) else { continue };
+        if units.is_empty() {
+            continue;
+        }
+        let Some(known) = stretch.first() else { continue };
         let owned = |arm: &Ordinal| buckets_of(&known.table, *arm);
         let counts = arms.iter().map(|arm| owned(arm).map(|buckets| units.range_cardinality(buckets)).sum());
         let unseen = arms.iter().map(|arm| {

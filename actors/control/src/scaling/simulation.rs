@@ -127,7 +127,9 @@ impl Scenario {
                 ..Observation::default()
             };
             scale = stabilizer.update(now, seen);
-            if let Some(scale) = scale.filter(|_| tick.is_multiple_of(self.poll_ticks)) {
+            if let Some(scale) = scale
+                && tick.is_multiple_of(self.poll_ticks)
+            {
                 assert!(scale.nodes_wanted <= 2 * seen.nodes, "{scale:?} in {self:?}");
                 let size = VOTERS + scale.non_voting_wanted as usize;
                 nodes.truncate(size);

@@ -492,7 +492,9 @@ impl Unit {
         let number = |text: &str| {
             text.trim().parse::<f64>().ok().filter(|number| number.is_finite() && *number >= 0.0)
         };
-        if let Some(readings) = both_readings(text).filter(|_| self == Self::Ratio) {
+        if let Some(readings) = both_readings(text)
+            && self == Self::Ratio
+        {
             return Err(format!("is '{text}': say {readings}"));
         }
         let (read, example) = match self {

@@ -162,7 +162,10 @@ async fn copy_served(server: &SourceServer, root: &str, folder: &Path) -> Result
         let listing = url("", &[("path", path.trim_end_matches('/'))]);
         let Listing { files } = server.json(&listing).await?;
         // The listing of a single file is empty.
-        if let Some(name) = inner_path(root_name).filter(|_| inner.is_empty() && files.is_empty()) {
+        if let Some(name) = inner_path(root_name)
+            && inner.is_empty()
+            && files.is_empty()
+        {
             let file = folder.join(name);
             server.download(&url(root, &[]), &file).await?;
             return Ok(file);
@@ -170,7 +173,8 @@ async fn copy_served(server: &SourceServer, root: &str, folder: &Path) -> Result
         for Entry { path: name, is_dir } in files {
             entries += 1;
             let below = format!("{inner}{name}");
-            let Some(to) = inner_path(&below).filter(|_| entries <= FILES_MAX) else {
+            let to = if entries <= FILES_MAX { inner_path(&below) } else { None };
+            let Some(to) = to else {
                 let reason =
                     format!("its file '{name}' has no usable name, or it has more than {FILES_MAX} files");
                 return Err(SourceError::Refused(format!("the model cannot be fetched: {reason}")));

@@ -136,7 +136,8 @@ impl FenceInput<'_> {
     fn stand(&self, node: NodeId, due: &Due<'_>) -> NodeStatus {
         let word = self.words.get(&node);
         let is_as_far = word.is_some_and(|word| word.routed_index >= due.index);
-        let obstacle = word.and_then(|word| word.obstacles.get(&due.model.id)).filter(|_| due.activates);
+        let obstacle =
+            if due.activates { word.and_then(|word| word.obstacles.get(&due.model.id)) } else { None };
         if is_as_far && obstacle.is_none() {
             return NodeStatus::Acknowledged;
         }

@@ -152,7 +152,7 @@ impl LeaseManager {
 
     fn leader(&self) -> Option<NodeId> {
         let status = self.parts.consensus.status();
-        status.leader.filter(|_| status.has_quorum)
+        if status.has_quorum { status.leader } else { None }
     }
 
     async fn renew(&self, routed_index: u64, news: &UrgentFacts, asked_at: Instant) -> Result<(), String> {

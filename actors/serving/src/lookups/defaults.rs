@@ -37,7 +37,9 @@ impl UsedDefaults {
     pub(super) fn add(&mut self, input: &str, rows: &[usize], row_count: usize) {
         if !rows.is_empty() {
             self.inputs.push((input.to_owned(), rows.to_vec()));
-            self.rows.extend(rows.iter().filter(|_| row_count > 1));
+            if row_count > 1 {
+                self.rows.extend(rows);
+            }
         }
     }
 

@@ -77,7 +77,8 @@ impl Task<'_> {
             let next = places.len();
             *places.entry(id).or_insert(next)
         };
-        let of_rows: Vec<usize> = self.ids.iter().filter(|_| self.ids.len() > 1).map(place_of).collect();
+        let of_rows: Vec<usize> =
+            if self.ids.len() > 1 { self.ids.iter().map(place_of).collect() } else { Vec::new() };
         if places.len() == of_rows.len() {
             return self.fetch_distinct(&self.ids, fetching).await;
         }

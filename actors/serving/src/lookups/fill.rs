@@ -213,7 +213,7 @@ impl Fetched<'_> {
                 Some(InferError::InvalidArgument(why)) => Some(InferError::RefusedByModel(why)),
                 other => other,
             };
-            let in_outage = filling.routed.rollout().filter(|_| filling.has_outage);
+            let in_outage = if filling.has_outage { filling.routed.rollout() } else { None };
             Ok(Box::new(FilledRequest {
                 took: self.took + began.elapsed(),
                 candidate_error,

@@ -34,8 +34,10 @@ pub(super) fn with_gaps(request: &ModelInferRequest, name: &str, declared: DataT
             gaps::read(&request.inputs[place], &raw, declared).map(|it| (Bytes::from(it.raw), it.missing))?
         }
     };
-    let rows =
-        usize::try_from(tensor.shape.first().copied().unwrap_or(1)).ok().filter(|_| !missing.is_empty())?;
+    if missing.is_empty() {
+        return None;
+    }
+    let rows = usize::try_from(tensor.shape.first().copied().unwrap_or(1)).ok()?;
     let width = starling_tensors::element_count(tensor.shape)?.checked_div(rows)?;
     let starts = if declared == DataType::Bytes { bytes_elements::starts(&raw) } else { Vec::new() };
     let offset =

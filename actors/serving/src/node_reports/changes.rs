@@ -135,7 +135,7 @@ mod tests {
                 self.leader_windows = report.windows;
                 assert_eq!(self.leader_windows, windows);
                 assert_eq!(Ledgers::from_wire(&self.leader.to_wire(|_| None)[0]), ledgers);
-                self.delivered = Some(delivered).filter(|_| fate != Fate::AnswerLost);
+                self.delivered = (fate != Fate::AnswerLost).then_some(delivered);
             }
             bytes
         }

@@ -21,7 +21,7 @@ pub struct Assignments {
 impl Assignments {
     /// Goes through all versions, so make it once for many questions.
     pub fn new(state: &State, candidates: &[NodeId]) -> Self {
-        let with_gpus = publishing(state).filter(|member| member.labels.contains_key(GPUS_LABEL));
+        let with_gpus = publishing(state).into_iter().filter(|member| member.labels.contains_key(GPUS_LABEL));
         let gpu_nodes = with_gpus.map(|member| member.node_id).collect();
         let order = |model: &Model, ordinal| ranked(model, &able(model, ordinal, candidates, &gpu_nodes));
         let packing = pack(state, &budgets(state, candidates), order);
@@ -66,15 +66,15 @@ impl AssignmentCache {
 }
 
 /// All members, or none while one is too old to publish its capacity or to place by it.
-fn publishing(state: &State) -> impl Iterator<Item = &Member> {
+fn publishing(state: &State) -> Vec<&Member> {
     let all_do = state.members.iter().all(|member| member.max_feature_level >= CAPACITIES_SINCE);
-    state.members.iter().filter(move |_| all_do).map(|member| -> &Member { member })
+    if all_do { state.members.iter().map(|member| -> &Member { member }).collect() } else { Vec::new() }
 }
 
 /// Empty unless every candidate has published one.
 pub(super) fn budgets(state: &State, candidates: &[NodeId]) -> BTreeMap<NodeId, u64> {
     let budget = |member: &Member| Some((member.node_id, member.labels.get(MEMORY_LABEL)?.parse().ok()?));
-    let members = publishing(state).filter(|member| candidates.contains(&member.node_id));
+    let members = publishing(state).into_iter().filter(|member| candidates.contains(&member.node_id));
     members.map(budget).collect::<Option<_>>().unwrap_or_default()
 }
 

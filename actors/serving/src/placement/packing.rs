@@ -161,7 +161,9 @@ pub(super) fn pack(
             nodes.truncate(count);
         }
         let (full, free): (Vec<NodeId>, Vec<NodeId>) = nodes.iter().partition(|node| is_full(node));
-        if let Some(&node) = full.first().filter(|_| turn.rank != Rank::Spare) {
+        if let Some(&node) = full.first()
+            && turn.rank != Rank::Spare
+        {
             packing.shortages.push(Shortage {
                 model: model.name.clone(),
                 ordinal,

@@ -260,8 +260,11 @@ fn is_our_turn(input: &PlacementInput<'_>, local: &LocalState, placed: &[NodeId]
     let answers_here = local.versions.iter().any(|(other, phase)| {
         other.model_id == id.model_id && *other != id && matches!(phase, LocalPhase::Loaded { .. })
     });
+    if !answers_here || local.is_overdue {
+        return true;
+    }
     let rank = placed.iter().position(|node| *node == input.this_node);
-    let Some(rank) = rank.filter(|_| answers_here && !local.is_overdue) else { return true };
+    let Some(rank) = rank else { return true };
     let is_done = |node: &NodeId| {
         let has_failed = || input.view.node(*node).is_some_and(|node| node.failed.contains_key(&id));
         input.view.has(*node, id)

@@ -149,7 +149,9 @@ impl Pending {
             }
             let is_overdue = progress.deadline.is_some_and(|deadline| deadline <= now);
             proposals.extend(verdict(name, id, &placed, view, is_overdue));
-            due.extend(progress.deadline.filter(|_| !is_overdue));
+            if !is_overdue {
+                due.extend(progress.deadline);
+            }
             self.by_model.entry(name.clone()).or_default().insert(id, progress);
         }
         due.extend((!proposals.is_empty()).then_some(now + LOOK_AGAIN));
@@ -191,7 +193,10 @@ fn verdict(
         view.node(*node).is_none_or(|report| report.failed.contains_key(&id) && !report.loading.contains(&id))
     };
     let has_failed = all_finished || (is_overdue && placed.iter().all(has_given_up));
-    let first = placed.iter().find_map(|node| refusal(view, *node, id)).filter(|_| has_failed)?;
+    if !has_failed {
+        return None;
+    }
+    let first = placed.iter().find_map(|node| refusal(view, *node, id))?;
     Some(ModelCommand::MarkFailed { model, ordinal, reason: first.reason.clone() })
 }
 

@@ -103,7 +103,9 @@ impl InferenceInner {
                 };
             if let Some(here) = here {
                 // This version would refuse again, and count the refusal twice.
-                if let Some(refused) = refused_here.filter(|_| !here.is_healthy()) {
+                if let Some(refused) = refused_here
+                    && !here.is_healthy()
+                {
                     return Err(refused);
                 }
                 let (answer, account) = here.infer_timed(*request, run).await?;

@@ -79,7 +79,9 @@ impl InferenceInner {
                 &routed.version.version.signature,
             );
         }
-        if let Some(body) = prepared.facts.body.as_mut().filter(|_| prepared.explanation.is_some()) {
+        if let Some(body) = prepared.facts.body.as_mut()
+            && prepared.explanation.is_some()
+        {
             body.set_form(BodyForm::None);
         }
         permit.add_body(&prepared.facts)?;

@@ -53,7 +53,10 @@ impl Candidates {
         version: &RoutedVersion,
         request: &mut ModelInferRequest,
     ) -> Result<Option<Self>, InferError> {
-        let Some(rules) = schema.ranking.as_ref().filter(|_| !context.is_own) else { return Ok(None) };
+        let Some(rules) = schema.ranking.as_ref() else { return Ok(None) };
+        if context.is_own {
+            return Ok(None);
+        }
         let refuse = |problem: String| Err(InferError::InvalidArgument(problem));
         match context.is_ranked {
             Some(true) => {}
@@ -123,7 +126,8 @@ impl Candidates {
     fn ids_of(&self, rows: &[usize]) -> Vec<ItemId<'static>> {
         let (data_type, raw) = &self.ids;
         let all = Elements::of(*data_type, raw);
-        let id = |row: &usize| match all.get(*row).filter(|_| !self.missing_ids.contains(row)) {
+        let id = |row: &usize| match all.get(*row) {
+            Some(_) if self.missing_ids.contains(row) => ItemId::Missing,
             Some(MISSING_TEXT) if *data_type == DataType::Bytes => ItemId::Missing,
             Some(element) => ItemId::of_element(*data_type, element).into_owned(),
             None => ItemId::Missing,
@@ -164,7 +168,10 @@ fn scores_in(response: &ModelInferResponse, output: &str, column: usize) -> Opti
     let tensor = message_tensors::outputs(response).remove(output)?;
     let width = tensor.shape.get(1).map_or(1, |width| *width as usize);
     let data_type = tensor.data_type()?;
-    let raw = tensor.raw.filter(|_| column < width)?;
+    if column >= width {
+        return None;
+    }
+    let raw = tensor.raw?;
     let all = Elements::of(data_type, &raw);
     all.iter().skip(column).step_by(width).map(|score| elements::number(data_type, score)).collect()
 }

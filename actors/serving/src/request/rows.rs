@@ -156,8 +156,14 @@ impl<'a> Call<'a> {
         let run_rows = inner.board.view().max_batch(routed.version.id).unwrap_or(1).max(1) as usize;
         let mut request = self.request.take(&Vec::from_iter(rows.iter().map(|row| row.index)));
         parameters::remove_internal(&mut request);
-        let prepared = inner.prepare_shared(&mut request, context, routed).filter(|_| run_rows > 1);
-        let mut permit = inner.admission.enter(&request).ok().filter(|_| rows.len() > 1);
+        let prepared = match inner.prepare_shared(&mut request, context, routed) {
+            Some(prepared) if run_rows > 1 => Some(prepared),
+            _ => None,
+        };
+        let mut permit = match inner.admission.enter(&request) {
+            Ok(permit) if rows.len() > 1 => Some(permit),
+            _ => None,
+        };
         // Rows that run alone still share the round trip to the stores.
         let fetched = match &mut permit {
             Some(permit) if has_lookups => {

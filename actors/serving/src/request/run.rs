@@ -66,9 +66,12 @@ impl InferenceInner {
         };
         count.end(facts.run.arrived.elapsed(), Some(&error));
         self.error_texts.record(routed, facts.run.request_id, &error);
-        let Some((stable, request)) = spare.filter(|_| is_worth_a_retry(&error, facts.run.deadline)) else {
+        let Some((stable, request)) = spare else {
             return Err(error);
         };
+        if !is_worth_a_retry(&error, facts.run.deadline) {
+            return Err(error);
+        }
         self.metrics.retried_on_stable(&routed.version);
         tracing::debug!(%error, decision = %routed.decision, "retried on the stable version");
         let attempt = Attempt { version: stable, patience: HOLDER_WAIT_MAX, ..attempt };

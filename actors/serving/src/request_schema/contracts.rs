@@ -50,7 +50,7 @@ impl Adapter {
         };
         let has_lookup = looked_up.iter().any(|name| signature.knows_input(name));
         Self {
-            binding: Binding::new(contract, signature, declared).filter(|_| !has_lookup),
+            binding: if has_lookup { None } else { Binding::new(contract, signature, declared) },
             filled: signature.by_column().inputs.iter().filter(is_filled).cloned().collect(),
         }
     }

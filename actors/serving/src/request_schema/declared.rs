@@ -54,7 +54,7 @@ impl DeclaredFields {
             kept.insert(0, items.clone());
         }
         let services = services(state, model);
-        let versions = state.models.get(model).filter(|_| !services.is_empty());
+        let versions = if services.is_empty() { None } else { state.models.get(model) };
         let labels = versions.iter().flat_map(|it| it.versions.values()).map(|it| it.label.to_string());
         Self {
             kept,
@@ -85,8 +85,10 @@ fn services(state: &State, model: &str) -> Vec<String> {
         it.document.contains(model)
             && serde_json::from_str::<Value>(&it.document).is_ok_and(|it| it["spec"]["model"] == model)
     };
-    let kind =
-        REMOTE_KIND.parse::<KindName>().ok().filter(|_| state.cluster.feature_level >= RAW_BODIES_SINCE);
+    if state.cluster.feature_level < RAW_BODIES_SINCE {
+        return Vec::new();
+    }
+    let kind = REMOTE_KIND.parse::<KindName>().ok();
     let documents = kind.iter().flat_map(|kind| state.resources.of_kind(kind));
     documents.filter(names_model).map(|it| it.key.name.to_string()).collect()
 }

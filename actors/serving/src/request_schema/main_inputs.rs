@@ -37,7 +37,9 @@ impl MainInputs {
             let inputs = other.signature.matrix.iter().map(|it| &it.input).chain(&other.signature.inputs);
             let is_rival =
                 |input: &TensorSpec| named.is_some_and(|it| it.name == input.name && it.shape != input.shape);
-            if let Some(matrix) = matrix.as_mut().filter(|_| inputs.clone().any(is_rival)) {
+            if let Some(matrix) = matrix.as_mut()
+                && inputs.clone().any(is_rival)
+            {
                 matrix.shape = vec![-1, -1];
             }
         }
@@ -54,7 +56,7 @@ impl MainInputs {
             field_count: schema.inputs_by_column(version).len(),
             matrix,
             has_column_names: own.is_some(),
-            unnamed: unnamed.filter(|_| !needs_key).map(|input| input.name.clone()),
+            unnamed: if needs_key { None } else { unnamed.map(|input| input.name.clone()) },
         }
     }
 }

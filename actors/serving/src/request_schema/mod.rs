@@ -444,7 +444,7 @@ fn takes_the_same(one: &Version, other: &Version) -> bool {
 
 fn roles(state: &State, model: &Model, pinned: Option<Ordinal>) -> impl Fn(Ordinal) -> Role + use<> {
     let mut roles: HashMap<Ordinal, Role> = HashMap::new();
-    let route = state.routes.get(model.name.as_str()).filter(|_| pinned.is_none());
+    let route = if pinned.is_none() { state.routes.get(model.name.as_str()) } else { None };
     let weights = route.map_or(&[][..], |route| &route.weights);
     if let Some(route) = route {
         roles.extend(route.shadows.iter().map(|shadow| (shadow.version, Role::Shadow)));

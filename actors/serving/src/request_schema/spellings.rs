@@ -67,8 +67,10 @@ impl RequestSchema {
         let takes = version.signature.known_inputs();
         for index in 0..request.inputs.len() {
             let sent = &request.inputs[index].name;
-            let others =
-                self.position(sent).filter(|_| !takes(sent)).map_or(&[][..], |it| self.spellings_of(it));
+            let others = match self.position(sent) {
+                Some(position) if !takes(sent) => self.spellings_of(position),
+                _ => continue,
+            };
             let is_lacking =
                 |name: &&String| takes(name) && request.inputs.iter().all(|it| it.name != **name);
             if let Some(own) = others.iter().map(|place| &self.fields[*place].name).find(is_lacking) {

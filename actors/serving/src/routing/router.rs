@@ -108,7 +108,7 @@ impl Routed {
     /// The rollout that drew the version; `None` if a pinned version or a rule decided.
     pub fn rollout(&self) -> Option<&Arc<RoutedRollout>> {
         let drawn = self.decision.arm.is_some() || self.decision.enrolment.is_some();
-        self.model.rollout.as_ref().filter(|_| drawn)
+        if drawn { self.model.rollout.as_ref() } else { None }
     }
 
     /// If a rollout drew the version, adds the version and the time to the decision's id.

@@ -154,7 +154,9 @@ impl ClusterTraffic {
             let at = Some(now.saturating_sub(Duration::from_millis(ago_ms)));
             self.dropped_through = self.dropped_through.max(through_index);
             self.dropped_at = self.dropped_at.max(at);
-            self.windows.missing_until = self.windows.missing_until.max(at.filter(|_| through_index > 0));
+            if through_index > 0 {
+                self.windows.missing_until = self.windows.missing_until.max(at);
+            }
         }
     }
 

@@ -102,12 +102,12 @@ impl Lanes {
         arrival: &Arrival,
     ) -> Result<TimedResponse, InferError> {
         let is_usual = self.slow_runs.accepted || version.usual_size.has(&arrival.request);
-        match self.here().filter(|_| is_usual) {
-            Some((lane, slow_runs)) => {
+        match self.here() {
+            Some((lane, slow_runs)) if is_usual => {
                 self.watch_signal.request();
                 lane.answer(version, slow_runs, arrival).await
             }
-            None => version.queue.answer(arrival).await,
+            _ => version.queue.answer(arrival).await,
         }
     }
 

@@ -99,8 +99,11 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
     }
     let on_a_core = local_session(&plan, &session, device);
     let (best, short) = (times.best(), times.best_short());
-    let notice =
-        declared_batching::notice(session.may_mix_rows(), &plan.settings).filter(|_| plan.batching());
+    let notice = if plan.batching() {
+        declared_batching::notice(session.may_mix_rows(), &plan.settings)
+    } else {
+        None
+    };
     if let Some(notice) = &notice {
         tracing::warn!(model = %plan.key.model, version = %plan.key.ordinal, "{notice}");
     }
@@ -110,7 +113,7 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
     let adapts_to_load = session.limits().adapts_to_load;
     let facts = ModeInput {
         one_row: times.one_row(),
-        full_batch: times.of(local_rows).filter(|_| short.is_some()),
+        full_batch: if short.is_some() { times.of(local_rows) } else { None },
         model_bytes: session.native_bytes().or_else(|| session.chain_bytes()).unwrap_or_else(file_bytes),
         shared: on_a_core.is_some(),
         // A core would only wait for the process of a Python model, or for a service.
@@ -131,7 +134,7 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
         && mode == Mode::Dedicated
         && adapts_to_load
         && session.shared_bytes_max().is_none();
-    let measured = times.one_row().zip(times.largest()).filter(|_| may_grow);
+    let measured = if may_grow { times.one_row().zip(times.largest()) } else { None };
     let run_cost =
         measured.map(|(one_row, largest)| RunCost::new(max_batch, one_row, largest, plan.max_run_time()));
     plan.may_add_instances = session.is_stateless_process() && plan.settings.instances == 0 && adapts_to_load;

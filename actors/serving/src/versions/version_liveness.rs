@@ -119,9 +119,10 @@ impl VersionLiveness {
     pub(crate) async fn probe(&self, queue: &RequestQueue) -> Result<(), String> {
         self.is_in_doubt.store(false, SeqCst);
         let borrowed = self.borrowed.load_full();
-        let Some(request) =
-            self.sample.get().or(borrowed.as_ref()).or(self.made_up.as_ref()).filter(|_| self.sends_probes)
-        else {
+        if !self.sends_probes {
+            return Ok(());
+        }
+        let Some(request) = self.sample.get().or(borrowed.as_ref()).or(self.made_up.as_ref()) else {
             return Ok(());
         };
         let arrival = Arrival {

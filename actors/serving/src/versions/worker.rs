@@ -249,7 +249,9 @@ impl BatchWorker<'_> {
                 compute_input: run_phases.compute_input + job.check,
                 ..run_phases
             };
-            if let Some(metrics) = metrics.filter(|_| !job.kind.is_internal()) {
+            if let Some(metrics) = metrics
+                && !job.kind.is_internal()
+            {
                 metrics.queue_seconds.observe(phases.queue.as_secs_f64());
             }
             let answer = TimedResponse {
@@ -325,7 +327,7 @@ impl BatchWorker<'_> {
 fn terms_of(jobs: &[QueuedRequest], taken: Instant, max_run_time: Duration) -> CallTerms {
     let deadlines: Option<Vec<Instant>> = jobs.iter().map(|job| job.limits.deadline).collect();
     let for_service = jobs.first().and_then(|job| job.for_service.as_deref());
-    let trace = for_service.filter(|_| jobs.len() == 1).and_then(|it| it.trace.as_ref());
+    let trace = if jobs.len() == 1 { for_service.and_then(|it| it.trace.as_ref()) } else { None };
     CallTerms {
         deadline: deadlines.and_then(|all| all.into_iter().max()),
         run_ends: Some(taken + max_run_time.mul_f64(0.9)),

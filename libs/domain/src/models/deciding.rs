@@ -128,7 +128,7 @@ fn decide_sizes(
         ordinal,
         process_bytes,
     });
-    let shared = shared_bytes.filter(|_| version.shared_bytes.is_none());
+    let shared = if version.shared_bytes.is_none() { shared_bytes } else { None };
     let shared =
         shared.map(|shared_bytes| ModelEvent::MemorySet { model: model.clone(), ordinal, shared_bytes });
     Ok(of_process.into_iter().chain(shared).map(Event::Model).collect())

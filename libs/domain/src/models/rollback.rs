@@ -15,7 +15,10 @@ impl State {
     /// A running rollout's stable version, else the one that an undo would restore, else the older version that has lost
     /// its traffic last and was not refused.
     pub fn rollback_target(&self, model: &Model) -> Option<RollbackTarget> {
-        let route = self.routes.get(model.name.as_str()).filter(|_| model.versions.len() > 1)?;
+        if model.versions.len() <= 1 {
+            return None;
+        }
+        let route = self.routes.get(model.name.as_str())?;
         let stable_of = |rollout: &Rollout| RollbackTarget {
             ordinal: rollout.stable(),
             rollout: Some(rollout.name.clone()),

@@ -306,7 +306,7 @@ fn record_feedback(state: &State, delta: &FeedbackDelta) -> DecideResult {
         sequence: delta.sequence,
         sums: delta.sums.clone(),
         credits: delta.credits.clone(),
-        previous: state.rollouts.newest_delta().filter(|_| !delta.credits.is_empty()),
+        previous: if delta.credits.is_empty() { None } else { state.rollouts.newest_delta() },
     }))
 }
 

@@ -18,8 +18,11 @@ pub(crate) fn forget_unneeded(state: &mut State, model: &ModelName) {
     let of_model = || state.rollouts.of_model(model.as_str()).filter(|rollout| rollout.is_over());
     let old =
         of_model().filter(|rollout| rollout.revision <= last_old).chain(state.rollouts.get(name.as_str()));
-    let oldest =
-        of_model().min_by_key(|rollout| rollout.revision).filter(|_| of_model().count() > FINISHED_KEPT_MAX);
+    let oldest = if of_model().count() > FINISHED_KEPT_MAX {
+        of_model().min_by_key(|rollout| rollout.revision)
+    } else {
+        None
+    };
     let unneeded = old.filter(|rollout| !has_candidate(state, rollout)).chain(oldest);
     for name in Vec::from_iter(unneeded.map(|rollout| rollout.name.clone())) {
         state.rollouts.remove(&name);

@@ -339,8 +339,10 @@ pub(super) fn set_weights(
     weights: &[(Ordinal, PartsPerMillion)],
 ) {
     // While a rollout owns the route, its end decides.
-    let before = state.routes.get(model.as_str()).filter(|_| state.rollouts.owner_of(model).is_none());
-    let before = before.map(|route| route.weights.clone()).unwrap_or_default();
+    let before = match state.routes.get(model.as_str()) {
+        Some(route) if state.rollouts.owner_of(model).is_none() => route.weights.clone(),
+        _ => Vec::new(),
+    };
     let taken_back = Standing { loss: TrafficLoss::TakenBack, since: LogIndex::new(epoch.get()) };
     for (ordinal, _) in before.iter().chain(weights) {
         let has_lost = weights.iter().all(|(named, _)| named != ordinal);

@@ -20,7 +20,10 @@ pub fn declared_rows(settings: &VersionSettings) -> Option<u32> {
 /// Says why requests are not batched and how to change that. `None` if there is no reason why the model
 /// `may_mix_rows`, or if the settings decide.
 pub fn notice(may_mix_rows: Option<&str>, settings: &VersionSettings) -> Option<String> {
-    let reason = may_mix_rows.filter(|_| !settings.batching_disabled && declared_rows(settings).is_none())?;
+    let reason = may_mix_rows?;
+    if settings.batching_disabled || declared_rows(settings).is_some() {
+        return None;
+    }
     Some(format!(
         "requests are not batched, because {reason}. If a prediction never depends on the other rows or on their order, push the model with --max-batch 64 (maxBatch in a manifest) to turn batching on"
     ))

@@ -187,7 +187,10 @@ fn align_extras(parts: &mut [ModelInferResponse], part_rows: &[usize]) -> Result
             return Err(JoinError::Extras);
         }
     }
-    for (part, rows) in parts.iter_mut().zip(part_rows).filter(|_| !extras.is_empty()) {
+    if extras.is_empty() {
+        return Ok(());
+    }
+    for (part, rows) in parts.iter_mut().zip(part_rows) {
         let is_raw = !part.raw_output_contents.is_empty();
         for extra in &extras {
             let (output, raw) = match part.outputs.iter().position(|own| own.name == extra.name) {

@@ -30,7 +30,7 @@ pub(crate) struct Listing {
 /// # Errors
 /// There are too many files, or something that is neither a file nor a folder.
 pub(crate) fn python_files(folder: &Path, kind: FolderKind<'_>) -> Result<Listing, BundleError> {
-    let itself = LeftOut::of(folder).filter(|_| matches!(kind, FolderKind::Project(_)));
+    let itself = if matches!(kind, FolderKind::Project(_)) { LeftOut::of(folder) } else { None };
     let move_out = |what: LeftOut| {
         BundleError::NoModel(format!("the folder is {what}; move the model into a folder of its own"))
     };

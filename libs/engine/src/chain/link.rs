@@ -109,7 +109,9 @@ fn reshape(actual: &[i64], input: &TensorSpec) -> Result<Vec<i64>, LinkError> {
     let lengths = Vec::from_iter(actual.iter().skip(1).filter(|length| **length != 1));
     let axes = Vec::from_iter((1..expected.len()).filter(|axis| expected[*axis] != 1));
     let is_clear = lengths.is_empty() || lengths.len() == axes.len();
-    if let Some(rows) = actual.first().filter(|_| is_clear) {
+    if let Some(rows) = actual.first()
+        && is_clear
+    {
         let mut shape = vec![*rows];
         shape.resize(expected.len().max(1), 1);
         for (axis, length) in axes.into_iter().zip(lengths) {

@@ -139,8 +139,8 @@ fn check_new(
         "some nodes run a release in which all steps must be pickles; upgrade all nodes first, or write a model.py".to_owned()
     } else if pickles::has_training_predictions(path) && !parts.last().is_some_and(ChainPart::is_pickles) {
         "training predictions are compared only if the last step is a pickle; give these steps golden samples, by --golden".to_owned()
-    } else if let Some(name) =
-        text_options.first_name().filter(|_| parts.iter().all(|part| part.kind != ModelKind::Text))
+    } else if let Some(name) = text_options.first_name()
+        && parts.iter().all(|part| part.kind != ModelKind::Text)
     {
         format!("the option {name} is for a text model, and no step is one")
     } else {
@@ -168,7 +168,10 @@ fn device_of(part: &ChainPart, of_version: Device) -> Device {
         ModelKind::Onnx => !has_operator(&part.path, ENSEMBLE),
         kind => kind == ModelKind::Text,
     };
-    of_version.gpu_number().filter(|_| is_network).map_or(Device::Cpu, Device::Cuda)
+    match of_version.gpu_number() {
+        Some(number) if is_network => Device::Cuda(number),
+        _ => Device::Cpu,
+    }
 }
 
 fn name_step(part: &ChainPart, error: LoadError) -> LoadError {

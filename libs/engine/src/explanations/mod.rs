@@ -234,7 +234,7 @@ impl Explainer {
             )));
         }
         let classes = Some(of_columns(classes, name).to_vec()).filter(|classes| !classes.is_empty());
-        let class = options.class.clone().filter(|_| choice.class.is_none());
+        let class = if choice.class.is_none() { options.class.clone() } else { None };
         let Background(background) = background;
         let columns = Columns::of(signature, &background, &options.groups)?;
         let trees = if kind.is_chain() {

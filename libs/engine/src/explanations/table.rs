@@ -41,7 +41,10 @@ impl Background {
         let specs = signature.input_finder();
         for (input, raw) in inputs.into_iter().zip(raw_input_contents) {
             let spec = specs.position(&input.name).map(|index| &mut given.inputs[index]);
-            if let Some(spec) = spec.filter(|_| rules.is_table && input.datatype == DataType::Fp64.name()) {
+            if let Some(spec) = spec
+                && rules.is_table
+                && input.datatype == DataType::Fp64.name()
+            {
                 spec.data_type = DataType::Fp64;
             }
             let gaps = input.parameters.get(MISSING_PARAMETER).and_then(missing_positions);
@@ -315,7 +318,9 @@ pub(super) fn copy_of_raw(given: &CheckedInput) -> CheckedInput {
 /// Gives a request with one row this many. A single row may have no axis for them.
 fn stacked(given: &CheckedInput, rows: usize, data: InputData) -> CheckedInput {
     let mut shape = given.shape.clone();
-    if let Some(first) = shape.first_mut().filter(|_| rows > 1) {
+    if let Some(first) = shape.first_mut()
+        && rows > 1
+    {
         *first = rows as i64;
     }
     CheckedInput { shape, elements: given.elements * rows, data }

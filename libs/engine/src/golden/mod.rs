@@ -92,10 +92,13 @@ pub(crate) fn try_on(
     signature: &Signature,
     path: &Path,
 ) -> Result<(), GoldenError> {
-    let correction = session.correction().filter(|_| runtime.registered().is_some()).map(str::to_owned);
+    let correction =
+        if runtime.registered().is_some() { session.correction().map(str::to_owned) } else { None };
     let rules = session.input_rules();
     for sample in read_all(path)? {
-        if let Some(problem) = sample.overflow.as_ref().filter(|_| runtime.registered().is_none()) {
+        if let Some(problem) = sample.overflow.as_ref()
+            && runtime.registered().is_none()
+        {
             return Err(GoldenError {
                 sample: sample.name.clone(),
                 reason: format!("cannot be read: {problem}"),

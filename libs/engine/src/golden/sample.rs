@@ -140,7 +140,7 @@ impl TensorDocument {
             wrong(format!("{shown} is no {}", data_type.name()))
         })?;
         let count = builder.count();
-        let contents = builder.finish().ok().filter(|_| element_count(&self.shape) == Some(count));
+        let contents = if element_count(&self.shape) == Some(count) { builder.finish().ok() } else { None };
         let misfit = || wrong(format!("shape {:?} does not hold the {count} elements of data", self.shape));
         Ok((data_type, contents.ok_or_else(misfit)?))
     }

@@ -34,5 +34,5 @@ impl ModelSession {
 /// `None` after a timeout.
 fn run_one_row(session: &mut ModelSession, limit: Duration) -> Option<Result<(), RunError>> {
     session.fill_with_samples(0..1_usize);
-    with_time_limit(limit, |stop| Some(session.run(stop).map(drop)).filter(|_| !stop.has_ended()))?
+    with_time_limit(limit, |stop| (!stop.has_ended()).then_some(session.run(stop).map(drop)))?
 }

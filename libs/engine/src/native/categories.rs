@@ -42,9 +42,8 @@ impl CategoryCodes {
                 self.strings.get(element).copied().or_else(|| element.is_empty().then_some(f64::NAN))
             }
             (_, Some(number)) if number.is_nan() => Some(number),
-            (_, Some(number)) => {
-                self.integers.get(&(number as i128)).copied().filter(|_| number.fract() == 0.0)
-            }
+            (_, Some(number)) if number.fract() == 0.0 => self.integers.get(&(number as i128)).copied(),
+            (_, Some(_)) => None,
             (_, None) => self.integers.get(&integer(data_type, element)?).copied(),
         }
     }

@@ -116,8 +116,10 @@ fn compile(python: &mut PythonSession, export: &Export, stop: &RunStop) -> Resul
     let (declared, is_table) = (python.description.declared.clone(), python.description.input_rules.is_table);
     let raw = |input: CheckedInput| if let InputData::Raw(raw) = input.data { Some(raw) } else { None };
     let sample: Option<Vec<_>> = python.sample().inputs.into_iter().map(raw).collect();
-    let sample = sample.filter(|_| plan_scoring::fits(&read.plan, &declared));
-    let sample = sample.ok_or("it has inputs, outputs or parameters that only Python handles")?;
+    let sample = match sample {
+        Some(sample) if plan_scoring::fits(&read.plan, &declared) => sample,
+        _ => return Err("it has inputs, outputs or parameters that only Python handles".to_owned()),
+    };
     let probes = read.probes();
     let typical = python
         .description
@@ -198,10 +200,14 @@ fn compile(python: &mut PythonSession, export: &Export, stop: &RunStop) -> Resul
         compared_rows += request.rows;
         let expected = python.try_rows(&request, stop);
         if let Some(difference) = difference(&session, &found, &expected) {
-            let excused = expected.ok().filter(|_| own_code.is_some()).and_then(|expected| {
+            let excused = if own_code.is_some()
+                && let Ok(expected) = expected
+            {
                 let near = near_scores.get_or_insert_with(|| NearScores::new(&session, &file));
-                near.as_mut()?.excused_rows(&request, &expected, stop)
-            });
+                near.as_mut().and_then(|near| near.excused_rows(&request, &expected, stop))
+            } else {
+                None
+            };
             excused_rows += excused.ok_or_else(|| format!("{} {difference}", read.library))?;
         }
     }

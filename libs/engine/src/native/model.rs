@@ -123,8 +123,10 @@ impl TreeModel {
             .map(|(index, (input, spec))| trees.floats(index, input, spec));
         let floats = floats.collect::<Result<Vec<_>, _>>()?;
         let mut columns = Vec::new();
-        for ((data_type, raw), stride) in floats.iter().zip(specs.iter().map(width)).filter(|_| rows > 0) {
-            columns.extend((0..stride).map(|first| float_column(*data_type, raw, first, stride)));
+        if rows > 0 {
+            for ((data_type, raw), stride) in floats.iter().zip(specs.iter().map(width)) {
+                columns.extend((0..stride).map(|first| float_column(*data_type, raw, first, stride)));
+            }
         }
         self.predict_columns(&columns, rows, crew)
     }

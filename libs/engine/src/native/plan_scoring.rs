@@ -89,17 +89,20 @@ impl PlanScoring {
         let floats: Vec<_> =
             inputs.iter().map(|it| (it.data_type != DataType::Bytes).then(|| it.floats())).collect();
         let mut columns = Vec::with_capacity(self.plan.columns);
-        for ((input, floats), spec) in inputs.iter().zip(&floats).zip(&signature.inputs).filter(|_| rows > 0)
-        {
-            let stride = width(spec);
-            for first in 0..stride {
-                columns.push(match floats {
-                    Some((data_type, raw)) => Column::Numbers(float_column(*data_type, raw, first, stride)),
-                    None => text_column(
-                        &spec.name,
-                        bytes_elements::slices(&input.raw).skip(first).step_by(stride),
-                    )?,
-                });
+        if rows > 0 {
+            for ((input, floats), spec) in inputs.iter().zip(&floats).zip(&signature.inputs) {
+                let stride = width(spec);
+                for first in 0..stride {
+                    columns.push(match floats {
+                        Some((data_type, raw)) => {
+                            Column::Numbers(float_column(*data_type, raw, first, stride))
+                        }
+                        None => text_column(
+                            &spec.name,
+                            bytes_elements::slices(&input.raw).skip(first).step_by(stride),
+                        )?,
+                    });
+                }
             }
         }
         self.predict_columns(signature, &columns, rows, further, crew)

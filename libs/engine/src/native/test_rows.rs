@@ -130,9 +130,8 @@ fn rows_of<'a>(inputs: &[TensorSpec], request: &'a CheckedRequest, rows_max: usi
         for index in 0..rows.len() * width(spec) {
             let element = elements.get(index)?;
             rows[index / width(spec)].push(match spec.data_type {
-                DataType::Bytes => {
-                    Value::Text(str::from_utf8(element).ok().filter(|_| element != MISSING_TEXT))
-                }
+                DataType::Bytes if element == MISSING_TEXT => Value::Text(None),
+                DataType::Bytes => Value::Text(str::from_utf8(element).ok()),
                 data_type => Value::Number(number(data_type, element).unwrap_or(f64::NAN)),
             });
         }

@@ -11,7 +11,8 @@ pub(super) fn of(inputs: &[TensorSpec], row: &[Bytes], probes: &[Probes<'_>]) ->
     let typical = |(spec, raw): (&TensorSpec, &Bytes)| {
         let count = spec.data_type.element_bytes().map_or(1, |size| raw.len() / size);
         let own = Vec::from_iter(columns.by_ref().take(count));
-        let numbers = cast(spec.data_type, raw, DataType::Fp64).filter(|_| spec.data_type.is_float());
+        let numbers =
+            if spec.data_type.is_float() { cast(spec.data_type, raw, DataType::Fp64) } else { None };
         let replaced = numbers.and_then(|numbers| {
             let chosen = numbers
                 .as_chunks()
@@ -28,9 +29,12 @@ pub(super) fn of(inputs: &[TensorSpec], row: &[Bytes], probes: &[Probes<'_>]) ->
 
 /// Rounded to three digits.
 fn median(probes: &Probes<'_>) -> Option<f64> {
+    if !probes.categories.is_empty() {
+        return None;
+    }
     let known = [&probes.typical, &probes.limits, &probes.numbers].into_iter().find(|it| !it.is_empty())?;
     let mut numbers = Vec::from_iter(known.iter().copied().filter(|number| number.is_finite()));
     numbers.sort_by(f64::total_cmp);
-    let middle = numbers.get(numbers.len() / 2).filter(|_| probes.categories.is_empty())?;
+    let middle = numbers.get(numbers.len() / 2)?;
     format!("{middle:.2e}").parse().ok()
 }

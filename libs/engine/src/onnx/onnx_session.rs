@@ -121,7 +121,10 @@ impl OnnxSession {
 
     /// The names that the file's metadata gives the columns of the only required input; empty if there are none.
     pub(crate) fn feature_names(&self) -> Vec<String> {
-        let metadata = self.session.metadata().ok().filter(|_| self.session.inputs().len() == 1);
+        if self.session.inputs().len() != 1 {
+            return Vec::new();
+        }
+        let metadata = self.session.metadata().ok();
         let text = metadata.and_then(|metadata| METADATA_KEYS.iter().find_map(|key| metadata.custom(key)));
         text.filter(|text| !text.is_empty()).map(|text| parse_metadata(&text)).unwrap_or_default()
     }

@@ -160,8 +160,11 @@ impl PythonSession {
     /// where the columns of a table are checked.
     pub(crate) fn fill(&mut self, requests: &[Arc<CheckedRequest>]) {
         let Description { declared, input_rules, .. } = &self.description;
-        let mut tables = requests.iter().filter(|_| input_rules.is_table);
-        self.wrong_input = tables.find_map(|request| uneven_columns(&declared.inputs, request));
+        self.wrong_input = if input_rules.is_table {
+            requests.iter().find_map(|request| uneven_columns(&declared.inputs, request))
+        } else {
+            None
+        };
         // Requests share a run only if they agree in all of this.
         self.extras =
             requests.first().map(|first| RunExtras::of(self.inputs.len(), first)).unwrap_or_default();

@@ -56,10 +56,12 @@ pub(super) fn described(
         let SampleBody { mut body, inputs, mut left_out, vector_length } =
             SampleBody::read(folder, own.envelope.as_ref())?;
         own.inputs = declared.over(inputs)?;
-        match (vector_length.filter(|_| level >= CONTRACTS_SINCE), declared.shape(ONLY_INPUT)) {
-            (Some(_), Some([_])) => body.rows = None,
-            (Some(length @ 2..), None) => undecided_length = Some(length as i64),
-            _ => {}
+        if level >= CONTRACTS_SINCE {
+            match (vector_length, declared.shape(ONLY_INPUT)) {
+                (Some(_), Some([_])) => body.rows = None,
+                (Some(length @ 2..), None) => undecided_length = Some(length as i64),
+                _ => {}
+            }
         }
         left_out.retain(|name| own.inputs.iter().all(|input| input.name != *name));
         left_out.truncate(NAMED_MAX);

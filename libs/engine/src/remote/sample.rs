@@ -253,7 +253,7 @@ impl JsonSample {
 /// Gaps do not change the type of an input, because every input may have them.
 fn input_of(name: &str, values: &[Value]) -> Result<TensorSpec, String> {
     let given = Vec::from_iter(values.iter().filter(|value| !value.is_null()));
-    let column = column_of_json(&given, false).filter(|_| !given.is_empty());
+    let column = if given.is_empty() { None } else { column_of_json(&given, false) };
     let column =
         column.ok_or_else(|| format!("the sample has no value for '{name}', so its type is unknown"))?;
     let leaf = std::iter::successors(given.first().copied(), |value| value.get(0)).last();

@@ -124,7 +124,8 @@ impl RemoteSession {
             expected.push(TensorSpec { name: mapped.from.clone(), data_type, shape, optional: false });
         }
         let kinds = vec![OutputKind::Tensor; map.len()];
-        let sources = distinct(map.iter().filter(|_| has_map).map(|mapped| mapped.from.as_str()));
+        let sources =
+            if has_map { distinct(map.iter().map(|mapped| mapped.from.as_str())) } else { Vec::new() };
         let version = Arc::new(RemoteVersion {
             link,
             declared,
@@ -200,11 +201,12 @@ impl RemoteSession {
         }
         let has_rows = declared.batchable && !parts.is_whole;
         let uneven = |request: &Arc<CheckedRequest>| uneven_columns(&declared.inputs, request);
-        if let Some(reason) = requests.iter().filter(|_| has_rows).find_map(uneven) {
+        if has_rows && let Some(reason) = requests.iter().find_map(uneven) {
             return Err(RunError::WrongInput(reason.into()));
         }
         let inputs = if parts.body.is_some() { Vec::new() } else { inputs_of(&declared.inputs, &requests)? };
-        let rows = inputs.first().and_then(|input| input.spec.shape.first().copied()).filter(|_| has_rows);
+        let rows =
+            if has_rows { inputs.first().and_then(|input| input.spec.shape.first().copied()) } else { None };
         if rows == Some(0) {
             return Err(RunError::WrongInput("the service needs at least one row".into()));
         }
@@ -219,7 +221,9 @@ impl RemoteSession {
         let wrong = |problem| RunError::Failed(format!("the service's answer is wrong: {problem}").into());
         // An answer that cannot be rewritten is relayed too.
         let is_relayed = !has_map && reply.is_some() && (!answer.is_rewritten || problem.is_some());
-        if let Some(reply) = reply.as_mut().filter(|_| is_relayed) {
+        if let Some(reply) = reply.as_mut()
+            && is_relayed
+        {
             reply.underived = problem.unwrap_or_default();
         } else if parts.is_whole && !has_map {
             let is_asked = |name: &str| parts.outputs.is_empty() || parts.outputs.iter().any(|it| it == name);

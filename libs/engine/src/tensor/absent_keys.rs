@@ -57,8 +57,9 @@ pub(super) fn fill(substitutes: &Substitutes, request: &mut ModelInferRequest) -
             Substitute::Nothing => continue,
         };
         message_tensors::push_input(request, name, data_type, vec![rows as i64], element.repeat(rows).into());
-        if let Some(added) =
-            request.inputs.last_mut().filter(|_| *substitute == Substitute::MissingText && rows > 0)
+        if let Some(added) = request.inputs.last_mut()
+            && *substitute == Substitute::MissingText
+            && rows > 0
         {
             added.parameters.extend([missing_parameter(&Vec::from_iter(0..rows))]);
         }

@@ -45,7 +45,10 @@ pub fn read(input: &InferInputTensor, raw: &[u8], declared: DataType) -> Option<
                     missing.push(position);
                 }
             }
-            let raw = cast(DataType::Fp64, &numbers, declared).filter(|_| !missing.is_empty())?;
+            if missing.is_empty() {
+                return None;
+            }
+            let raw = cast(DataType::Fp64, &numbers, declared)?;
             Some(Contents { data_type: declared, raw, missing, packing: None })
         }
         _ => None,

@@ -204,7 +204,9 @@ impl InputRules {
             let mut lengths = checked.inputs.iter().filter(|it| !it.is_absent()).map(|it| it.shape.first());
             let rows =
                 lengths.next().flatten().filter(|rows| lengths.all(|other| other == Some(*rows))).copied();
-            if let Some(rows) = rows.filter(|_| checked.inputs.iter().all(|input| input.elements > 0)) {
+            if let Some(rows) = rows
+                && checked.inputs.iter().all(|input| input.elements > 0)
+            {
                 (checked.rows, checked.concatenable) = (rows as usize, true);
             }
         }
@@ -412,7 +414,10 @@ pub(crate) fn make_raw(request: &mut ModelInferRequest) -> bool {
 fn convert_numbers(spec: &TensorSpec, input: &mut InferInputTensor, raw: &mut Bytes) -> Option<DataType> {
     let given = DataType::from_name(&input.datatype)
         .filter(|given| message_tensors::fits(*given, &input.shape, raw))?;
-    let size = given.element_bytes().filter(|_| spec.data_type != DataType::Bytes)?;
+    if spec.data_type == DataType::Bytes {
+        return None;
+    }
+    let size = given.element_bytes()?;
     let is_flag = |element| {
         number(given, element).is_some_and(|number| number.is_nan() || [0.0, 1.0].contains(&number))
     };
@@ -421,8 +426,11 @@ fn convert_numbers(spec: &TensorSpec, input: &mut InferInputTensor, raw: &mut By
         own_type => !own_type.is_float(),
     };
     let cast = |data_type| Some((data_type, Bytes::from(cast(given, raw, data_type)?)));
-    let (data_type, converted) =
-        cast(spec.data_type).or_else(|| cast(DataType::Fp64).filter(|_| takes_floats()))?;
+    let (data_type, converted) = match cast(spec.data_type) {
+        Some(converted) => converted,
+        None if takes_floats() => cast(DataType::Fp64)?,
+        None => return None,
+    };
     data_type.name().clone_into(&mut input.datatype);
     *raw = converted;
     Some(data_type)

@@ -38,7 +38,8 @@ pub(super) fn take(
         for name in [PACKED_PARAMETER, NULL_PARAMETER, FRACTION_PARAMETER] {
             input.parameters.remove(name);
         }
-        match packing.unpack_values(raw).filter(|_| rules.is_compiled) {
+        let unpacked = if rules.is_compiled { packing.unpack_values(raw) } else { None };
+        match unpacked {
             Some(values) => {
                 let elements = Elements::of(values.data_type, &values.raw);
                 let floats = elements.iter().zip(&lengths).map(|(element, length)| {

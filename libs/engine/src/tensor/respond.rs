@@ -67,9 +67,11 @@ pub fn mark_missing_texts(response: &mut ModelInferResponse) {
 
 /// The raw contents of an output with [`MISSING_TEXT`]; `None` if it has no missing strings.
 pub fn marked_contents(output: &InferOutputTensor, raw: &[u8]) -> Option<Bytes> {
-    let positions =
-        output.parameters.get(MISSING_PARAMETER).filter(|_| output.datatype == DataType::Bytes.name());
-    with_missing_texts(raw, missing_positions(positions?)?)
+    let positions = output.parameters.get(MISSING_PARAMETER)?;
+    if output.datatype != DataType::Bytes.name() {
+        return None;
+    }
+    with_missing_texts(raw, missing_positions(positions)?)
 }
 
 pub fn note_mlflow_form(form: &str, response: &mut ModelInferResponse) {

@@ -61,7 +61,8 @@ pub(super) fn take(
     }
     let listed = listed.map(|listed| listed.as_text().unwrap_or_default());
     let named = request.outputs.iter().filter(|it| is_score(it) || declared(&it.name).is_some());
-    let all = signature.outputs.iter().filter(|_| request.outputs.is_empty()).map(|spec| spec.name.as_str());
+    let all = if request.outputs.is_empty() { &signature.outputs[..] } else { &[] };
+    let all = all.iter().map(|spec| spec.name.as_str());
     let listed = listed.into_iter().flat_map(|listed| listed.split(',')).map(str::trim);
     let mut wanted = Vec::new();
     for name in all.chain(named.map(|output| output.name.as_str())).chain(listed) {
@@ -80,20 +81,22 @@ pub(super) fn take(
 impl InputRules {
     /// Returns the index of a score in [`SCORES`], or the reason why the model does not compute it.
     pub fn score(&self, name: &str) -> Result<usize, InferError> {
-        let found =
-            match SCORES.iter().position(|known| *known == name).filter(|_| self.scores.contains_key(name)) {
-                Some(_) if self.lacking_scores.contains(name) => Err(format!(
-                    "the compiled model lacks the score '{name}'; compile its pickle again with this release"
-                )),
-                Some(index) => Ok(index),
-                None if self.scores.is_empty() => {
-                    Err(format!("the model has no score '{name}', and no other"))
-                }
-                None => {
-                    let known: Vec<&str> = self.scores.keys().map(String::as_str).collect();
-                    Err(format!("the model has no score '{name}'; it has {}", known.join(", ")))
-                }
-            };
+        let index = if self.scores.contains_key(name) {
+            SCORES.iter().position(|known| *known == name)
+        } else {
+            None
+        };
+        let found = match index {
+            Some(_) if self.lacking_scores.contains(name) => Err(format!(
+                "the compiled model lacks the score '{name}'; compile its pickle again with this release"
+            )),
+            Some(index) => Ok(index),
+            None if self.scores.is_empty() => Err(format!("the model has no score '{name}', and no other")),
+            None => {
+                let known: Vec<&str> = self.scores.keys().map(String::as_str).collect();
+                Err(format!("the model has no score '{name}'; it has {}", known.join(", ")))
+            }
+        };
         found.map_err(InferError::InvalidArgument)
     }
 }

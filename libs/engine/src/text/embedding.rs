@@ -41,8 +41,9 @@ impl Embedding {
             folder.refuse_if_new(format!("\"normalize\" in starling.json cannot be applied: {cause}"))?;
         }
         let later = folder.modules().iter().find(|module| module.class() != "Transformer");
-        if let Some(module) =
-            later.filter(|_| folder.graph_gives_scores() && folder.has_cross_encoder_pipeline())
+        if let Some(module) = later
+            && folder.graph_gives_scores()
+            && folder.has_cross_encoder_pipeline()
         {
             folder.refuse_if_new(format!(
                 "modules.json has a '{}' where Starling supports none",
@@ -128,7 +129,10 @@ impl Embedding {
 
 /// Applies `truncate_dim`. Like sentence-transformers, Starling does not normalize the shorter vector again.
 fn truncated(folder: &ModelFolder<'_>, width: usize) -> Result<usize, String> {
-    match folder.pipeline.truncate_dim.filter(|_| !folder.gives_scores()) {
+    if folder.gives_scores() {
+        return Ok(width);
+    }
+    match folder.pipeline.truncate_dim {
         Some(0) => Err("truncate_dim is 0, which leaves no embedding".to_owned()),
         limit => Ok(limit.map_or(width, |limit| limit.min(width))),
     }

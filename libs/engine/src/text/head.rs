@@ -198,7 +198,7 @@ fn graph_output(outputs: &[TensorSpec], classifies: bool) -> Result<GraphOutput,
     } else {
         let states = || named("last_hidden_state").or_else(|| named("token_embeddings"));
         let is_of_words = named("logits").is_some();
-        let only = || only().filter(|_| !is_of_words);
+        let only = || if is_of_words { None } else { only() };
         named("sentence_embedding")
             .map(GraphOutput::OfTexts)
             .or_else(|| states().or_else(only).map(GraphOutput::States))

@@ -276,7 +276,7 @@ impl TextModel {
             head,
             shares_runs: can_pad,
             feeds,
-            vocabulary: config.vocab_size.filter(|_| folder.files.graph.is_none()),
+            vocabulary: if folder.files.graph.is_none() { config.vocab_size } else { None },
             correction: corrections.into_iter().find_map(|(applies, reason)| applies.then_some(reason)),
             filling: config.pad_token_id.unwrap_or_default().max(0),
             kinds: vec![OutputKind::Tensor; declared.outputs.len()],
@@ -351,7 +351,9 @@ impl TextModel {
         if tokens.ids.is_empty() {
             return Err("a text without a word cannot be answered by this model".to_owned());
         }
-        if let Some(counter) = self.texts_cut.as_ref().filter(|_| tokens.was_cut) {
+        if let Some(counter) = self.texts_cut.as_ref()
+            && tokens.was_cut
+        {
             counter.inc();
         }
         Ok(tokens)

@@ -76,7 +76,7 @@ impl TextTokenizer {
             false => version < UNPREPARED_EMBEDDINGS_SINCE,
         };
         let positions = model.positions();
-        let table = positions.filter(|_| folder.files.graph.is_none() || model.has_position_table());
+        let table = if folder.files.graph.is_none() || model.has_position_table() { positions } else { None };
         let tokens_max = match (folder.settings.max_tokens, table.unwrap_or(POSITIONS_MAX)) {
             (Some(wanted), most) if (TOKENS_MAX_LEAST..=most).contains(&wanted) => wanted,
             (Some(wanted), most) => {

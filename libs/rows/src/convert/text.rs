@@ -119,7 +119,10 @@ fn decimal(text: &str, scale: i8) -> Parsed<i128> {
     if number(text).is_none() {
         return Ok(None);
     }
-    scaled(text, scale).filter(|_| !has_leading_zeros(text)).map(Some).ok_or(Lossy)
+    if has_leading_zeros(text) {
+        return Err(Lossy);
+    }
+    scaled(text, scale).map(Some).ok_or(Lossy)
 }
 
 /// The number times 10 to the power of `scale`; `None` unless that is an integer.
@@ -145,5 +148,8 @@ fn timestamp(text: &str, unit: TimeUnit) -> Parsed<i64> {
         TimeUnit::Microsecond => 1_000,
         TimeUnit::Nanosecond => 1,
     };
-    i64::try_from(nanos / step).ok().filter(|_| nanos % step == 0).map(Some).ok_or(Lossy)
+    if nanos % step != 0 {
+        return Err(Lossy);
+    }
+    i64::try_from(nanos / step).ok().map(Some).ok_or(Lossy)
 }

@@ -80,7 +80,10 @@ impl DatabaseAddress {
 fn vendor(connection: &ManagedConnection) -> Option<Vendor> {
     let asked = HashSet::from([InfoCode::VendorName]);
     let said = connection.get_info(Some(asked)).ok()?.next()?.ok()?;
-    let values = said.column(1).as_union_opt().filter(|_| said.num_rows() > 0)?;
+    if said.num_rows() == 0 {
+        return None;
+    }
+    let values = said.column(1).as_union_opt()?;
     let name = values.value(0);
     Some(match name.as_string_opt::<i32>()?.value(0) {
         "PostgreSQL" => Vendor::PostgreSql,

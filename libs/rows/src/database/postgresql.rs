@@ -75,10 +75,14 @@ pub(super) fn as_plain(rows: &RecordBatch, schema: &SchemaRef, cents: f64) -> Re
 }
 
 fn plain_column(column: &ArrayRef, from: &Field, to: &DataType, cents: f64) -> Result<ArrayRef, ArrowError> {
-    if let Some(ids) = column.as_fixed_size_binary_opt().filter(|_| is_uuid(from)) {
+    if let Some(ids) = column.as_fixed_size_binary_opt()
+        && is_uuid(from)
+    {
         return Ok(Arc::new(ids.iter().map(|id| id.map(uuid_text)).collect::<StringArray>()));
     }
-    if let Some(amounts) = column.as_primitive_opt::<Int64Type>().filter(|_| is_money(from)) {
+    if let Some(amounts) = column.as_primitive_opt::<Int64Type>()
+        && is_money(from)
+    {
         return Ok(Arc::new(amounts.unary::<_, Float64Type>(|amount| amount as f64 / cents)));
     }
     match (from.data_type(), to, column.as_list_opt::<i32>()) {
@@ -100,7 +104,10 @@ fn uuid_text(bytes: &[u8]) -> String {
 fn uuid_bytes(text: &str) -> Option<[u8; 16]> {
     let digits = text.replace('-', "");
     let is_uuid = digits.len() == 32 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
-    u128::from_str_radix(&digits, 16).ok().filter(|_| is_uuid).map(u128::to_be_bytes)
+    if !is_uuid {
+        return None;
+    }
+    u128::from_str_radix(&digits, 16).ok().map(u128::to_be_bytes)
 }
 
 /// Changes a column so that the driver creates the right type in PostgreSQL. Otherwise it would store the

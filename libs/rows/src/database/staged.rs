@@ -40,7 +40,10 @@ impl DatabaseAddress {
             self.require_columns(&session, known, names.chain(self.partition.columns()))?;
         }
         // SQLite keeps a fraction in any column.
-        let rounding = known.filter(|_| session.vendor != Vendor::Sqlite).unwrap_or_else(Schema::empty);
+        let rounding = match known {
+            Some(known) if session.vendor != Vendor::Sqlite => known,
+            _ => Schema::empty(),
+        };
         // The driver would report an error in the rows as its own, so the rows end early and the reason is kept here.
         let bad_value = Arc::new(OnceLock::new());
         let found = Arc::clone(&bad_value);
@@ -363,12 +366,13 @@ impl DatabaseAddress {
 /// Describes a column of whole numbers that would round a fraction.
 fn rounded_column(table: &Schema, rows: &RecordBatch) -> Option<String> {
     let has_fraction = |column: &&FieldRef| {
+        if !column.data_type().is_integer() || postgresql::is_money(column) {
+            return false;
+        }
         let values = rows
             .column_by_name(column.name())
             .filter(|it| it.data_type().is_numeric() && !it.data_type().is_integer());
-        let values = values
-            .filter(|_| column.data_type().is_integer() && !postgresql::is_money(column))
-            .and_then(|it| cast(it, &DataType::Float64).ok());
+        let values = values.and_then(|it| cast(it, &DataType::Float64).ok());
         values.is_some_and(|it| {
             it.as_primitive::<Float64Type>().iter().flatten().any(|number| number.fract().abs() > 0.0)
         })

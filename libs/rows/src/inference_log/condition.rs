@@ -477,8 +477,10 @@ impl Others<'_> {
     }
 
     fn column(&mut self, expr: &mut Expr) -> Result<(), RowsError> {
-        let Some(path) = path(expr).filter(|_| !matches!(expr, Expr::Nested(_))).map(<[Ident]>::to_vec)
-        else {
+        if matches!(expr, Expr::Nested(_)) {
+            return Ok(());
+        }
+        let Some(path) = path(expr).map(<[Ident]>::to_vec) else {
             return Ok(());
         };
         let known = self.table.field_with_name(&path[0].value).map(Field::data_type);

@@ -84,9 +84,11 @@ impl InferenceLogTable {
             for (model, ids) in &mut index {
                 logs[model].look_up(ids, self.on_progress).await?;
             }
-            for file in indexed.into_iter().filter(|_| !index.is_empty()) {
-                let files = [file];
-                self.with_files(&files, self.remove_from(&files, &index, logs, complete_until)).await?;
+            if !index.is_empty() {
+                for file in indexed {
+                    let files = [file];
+                    self.with_files(&files, self.remove_from(&files, &index, logs, complete_until)).await?;
+                }
             }
         }
         Ok(())
@@ -175,7 +177,8 @@ impl RetainedLog {
             let [decisions, requests, statuses] = texts(&batch, ["decision", "request_id", "outcome"])?;
             let times = column(&batch, "time", &DataType::Int64)?;
             for (row, time) in times.as_primitive::<Int64Type>().values().iter().enumerate() {
-                let request = text(&requests, row).filter(|_| text(&statuses, row).as_deref() == Some("OK"));
+                let request =
+                    if text(&statuses, row).as_deref() == Some("OK") { text(&requests, row) } else { None };
                 for id in text(&decisions, row).map(Id::Decision).into_iter().chain(request.map(Id::Request))
                 {
                     match ids.get_mut(&id) {

@@ -133,9 +133,11 @@ pub async fn answer(
     let has_namesake = recordings.iter().any(|recording| recording.model == LABELS);
     let labels_name = if has_namesake { LABELS_BESIDE_MODEL } else { LABELS };
     // Opening the stored labels takes time, so other queries get only their columns.
-    let labels = match for_labels.filter(|_| sql.contains(labels_name)) {
-        Some(for_labels) => labels::table(&context, recordings, for_labels).await?,
-        None => labels::empty()?,
+    let labels = match for_labels {
+        Some(for_labels) if sql.contains(labels_name) => {
+            labels::table(&context, recordings, for_labels).await?
+        }
+        _ => labels::empty()?,
     };
     add(&context, labels_name, labels)?;
     if let Some(events) = &beside.events {

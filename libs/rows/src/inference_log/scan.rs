@@ -80,9 +80,13 @@ impl LogField {
             let own_name = own_name(name);
             let Holding { own, respelled } =
                 holding(fields_of(schema, column), own_name.as_ref().unwrap_or(name));
-            let held = own.into_iter().chain(respelled.into_iter().filter(|_| !self.is_exact));
-            stored
-                .extend(held.map(|field| ((column.clone(), Some(field.name().clone())), field.data_type())));
+            let mut held = own;
+            if !self.is_exact {
+                held.extend(respelled);
+            }
+            for field in held {
+                stored.push(((column.clone(), Some(field.name().clone())), field.data_type()));
+            }
         }
         stored
     }

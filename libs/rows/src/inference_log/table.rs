@@ -109,8 +109,10 @@ impl InferenceLogTable {
         name: &str,
         how: fn(&File) -> std::io::Result<()>,
     ) -> Result<Option<File>, RowsError> {
-        let Some(folder) = self.folder.url.to_file_path().ok().filter(|_| self.folder.url.scheme() == "file")
-        else {
+        if self.folder.url.scheme() != "file" {
+            return Ok(None);
+        }
+        let Ok(folder) = self.folder.url.to_file_path() else {
             return Ok(None);
         };
         let file = match File::open(folder.join(name)) {

@@ -184,7 +184,7 @@ impl Stars<'_> {
         meant.find_map(|(_, table, schema)| match schema.field_with_name(&column.value).ok()?.data_type() {
             DataType::Struct(fields) => Some(StructColumn {
                 fields,
-                spoiled: self.spoiled.get(table.as_str()).filter(|_| column.value == "inputs"),
+                spoiled: if column.value == "inputs" { self.spoiled.get(table.as_str()) } else { None },
             }),
             _ => None,
         })

@@ -204,7 +204,10 @@ pub fn plan(all: &[FieldRef], inputs: &[ColumnSpec], options: &MapOptions) -> Re
         [] => {}
         [place] if is_only => {
             let fed = feeds.iter().flatten().flat_map(InputColumns::columns);
-            let used: HashSet<&String> = fed.chain(kept.iter().filter(|_| options.keep.is_some())).collect();
+            let mut used: HashSet<&String> = fed.collect();
+            if options.keep.is_some() {
+                used.extend(kept.iter());
+            }
             let free =
                 columns.iter().filter(|column| !used.contains(column.name()) && !is_row_label(column.name()));
             let free: Vec<&FieldRef> = free.collect();
@@ -226,7 +229,7 @@ pub fn plan(all: &[FieldRef], inputs: &[ColumnSpec], options: &MapOptions) -> Re
             ));
         }
     }
-    let read = feeds.into_iter().zip(inputs).map(|(feed, input)| feed.filter(|_| !input.is_ignored));
+    let read = feeds.into_iter().zip(inputs).map(|(feed, input)| if input.is_ignored { None } else { feed });
     let feeds: Vec<InputColumns> = read.map(|feed| feed.unwrap_or(InputColumns::Default)).collect();
     for (feed, input) in feeds.iter().zip(inputs) {
         require_readable(feed.columns().iter().filter_map(|name| columns.get(names.find(name)?)), input)?;
@@ -377,7 +380,9 @@ fn require_readable<'a>(
                 format!("it has no column '{}', which feeds the input '{}'", column.name(), input.name);
             return Err(RowsError::file(file, reason));
         }
-        if let Some(value) = unclear_value.filter(|_| input.element != Element::Bytes) {
+        if let Some(value) = unclear_value
+            && input.element != Element::Bytes
+        {
             return Err(unclear(column, &value));
         }
     }
@@ -404,7 +409,8 @@ pub(crate) fn alike<'a>(name: &str, names: impl Iterator<Item = &'a str> + Clone
 
 fn only_exact<'a>(name: &str, names: impl Iterator<Item = &'a str>) -> Option<usize> {
     let mut found = names.enumerate().filter(|(_, other)| *other == name);
-    found.next().filter(|_| found.next().is_none()).map(|(place, _)| place)
+    let (place, _) = found.next()?;
+    found.next().is_none().then_some(place)
 }
 
 fn existing(column: &str, names: &Names<'_>, option: &'static str) -> Result<String, RowsError> {
@@ -445,14 +451,16 @@ fn rest_for(input: &ColumnSpec, free: &[&FieldRef]) -> Result<InputColumns, Rows
         _ => {}
     }
     let kind = if wanted == Kind::Text { "text" } else { "numbers" };
-    let doubtful: Vec<String> = free
-        .iter()
-        .filter(|_| wanted == Kind::Number)
-        .filter_map(|column| match odd_value(column)?.as_str() {
-            "" => Some(format!("{} (empty)", column.name())),
-            odd => Some(format!("{} ('{odd}')", column.name())),
-        })
-        .collect();
+    let doubtful: Vec<String> = if wanted == Kind::Number {
+        free.iter()
+            .filter_map(|column| match odd_value(column)?.as_str() {
+                "" => Some(format!("{} (empty)", column.name())),
+                odd => Some(format!("{} ('{odd}')", column.name())),
+            })
+            .collect()
+    } else {
+        Vec::new()
+    };
     let sure = of_kind(wanted);
     let mut there = match &sure[..] {
         [] => format!("there are none of {kind}"),
@@ -488,7 +496,8 @@ fn rest_for(input: &ColumnSpec, free: &[&FieldRef]) -> Result<InputColumns, Rows
 fn odd_value(column: &FieldRef) -> Option<String> {
     match column.data_type() {
         DataType::Null => Some(String::new()),
-        other => Traits::of(column).odd_value.filter(|_| kind_of(other) == Kind::Text),
+        other if kind_of(other) == Kind::Text => Traits::of(column).odd_value,
+        _ => None,
     }
 }
 

@@ -127,7 +127,7 @@ impl ScoreCollector {
                 note,
             ));
         }
-        let positive = scores.scored_class().filter(|_| is_named).unwrap_or("1");
+        let positive = if is_named { scores.scored_class().unwrap_or("1") } else { "1" };
         self.read_and_measure(metric, (scores.width <= 2).then_some(positive), note)
     }
 
@@ -138,9 +138,12 @@ impl ScoreCollector {
 
     /// The class of the score, or else the last of two labels, as in scikit-learn. `None` with more classes.
     fn positive(&self) -> Option<&str> {
+        if self.scores.width > 2 {
+            return None;
+        }
         let named = self.scores.scored_class().filter(|class| self.labels.contains(*class));
         let last = self.labels.iter().map(String::as_str).max_by(|one, other| by_value(one, other));
-        named.or_else(|| last.filter(|_| self.labels.len() == 2)).filter(|_| self.scores.width <= 2)
+        if self.labels.len() == 2 { named.or(last) } else { named }
     }
 
     /// A `positive` class is measured against all others.

@@ -86,7 +86,7 @@ impl Scores {
     /// The class that high values stand for, if the model names it.
     pub(super) fn scored_class(&self) -> Option<&str> {
         let class = self.column.map_or_else(|| self.classes.last(), |column| self.classes.get(column));
-        class.filter(|_| self.classes.len() > 1).map(String::as_str)
+        if self.classes.len() > 1 { class.map(String::as_str) } else { None }
     }
 
     pub(super) fn are_classes(&self) -> bool {

@@ -77,7 +77,10 @@ impl DeltaSink {
                     let is_fit = kept
                         .field_with_name(field.name())
                         .is_ok_and(|it| fits(field.data_type(), it.data_type()));
-                    snapshot.filter(|_| is_fit)?.schema().field(field.name()).cloned()
+                    if !is_fit {
+                        return None;
+                    }
+                    snapshot?.schema().field(field.name()).cloned()
                 };
                 let is_there = |name: &&String| {
                     own.fields().find(name).is_some_and(|(_, it)| table.is_none() || stays(it).is_some())

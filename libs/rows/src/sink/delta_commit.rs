@@ -152,7 +152,7 @@ async fn try_to_commit(
     let operation = DeltaOperation::Write {
         mode: if replaces { SaveMode::Overwrite } else { SaveMode::Append },
         partition_by: written.partition_by.clone().filter(|columns| !columns.is_empty()),
-        predicate: target.partition().condition(str::to_owned).filter(|_| replaces),
+        predicate: if replaces { target.partition().condition(str::to_owned) } else { None },
     };
     let commit = CommitBuilder::from(properties).with_actions(actions);
     let writable = WritableSnapshot::new(snapshot.snapshot());

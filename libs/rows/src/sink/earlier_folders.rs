@@ -47,7 +47,9 @@ impl EarlierFolders {
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<Folder>, RowsError> {
-        while let Some((address, level)) = self.pending.pop().filter(|_| self.visited < VISITED_MAX) {
+        while let Some((address, level)) = self.pending.pop()
+            && self.visited < VISITED_MAX
+        {
             self.visited += 1;
             let folder = Folder::existing(&address);
             self.is_denied |= folder.is_err();

@@ -10,9 +10,12 @@ use crate::storage::Folder;
 /// is taken to have none, because a process may have access only to its partition.
 pub(super) async fn same_partition(name: &str, format: SinkFormat) -> Option<String> {
     let (root, Partition(wanted)) = Partition::at_end_of(name, |_| true);
+    if wanted.is_empty() {
+        return None;
+    }
     let own = Vec::from_iter(name.trim_end_matches('/').rsplit('/').take(wanted.len()));
     let mut paths = vec![Vec::<String>::new()];
-    while let Some(path) = paths.pop().filter(|_| !wanted.is_empty()) {
+    while let Some(path) = paths.pop() {
         let address = format!("{root}/{}", path.join("/"));
         let Some(folder) = Folder::existing(&address).ok().flatten() else { continue };
         let below = folder.partition_folders().await.unwrap_or_default();

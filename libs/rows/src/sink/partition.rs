@@ -54,7 +54,10 @@ impl PartitionBinding {
 
     /// The first column in which a row has another value than the address.
     pub(super) fn differing_column(&self, rows: &RecordBatch) -> Result<Option<&str>, RowsError> {
-        for (name, wanted) in self.partition.0.iter().filter(|_| rows.num_rows() > 0) {
+        if rows.num_rows() == 0 {
+            return Ok(None);
+        }
+        for (name, wanted) in &self.partition.0 {
             let Some((values, field)) = rows.column_by_name(name).zip(self.whole.field_with_name(name).ok())
             else {
                 continue;

@@ -90,8 +90,11 @@ async fn other_spellings(address: &str) -> Vec<String> {
     }
     let mut spellings = vec![String::new()];
     for segment in address.split_inclusive('/') {
-        let wanted =
-            address::partition_value(segment.trim_end_matches('/')).filter(|_| !segment.contains(PATTERN));
+        let wanted = if segment.contains(PATTERN) {
+            None
+        } else {
+            address::partition_value(segment.trim_end_matches('/'))
+        };
         let end = if segment.ends_with('/') { "/" } else { "" };
         for parent in std::mem::take(&mut spellings) {
             if let Some(wanted) = &wanted
@@ -146,9 +149,11 @@ async fn table_around(address: &str) -> Result<Option<EnclosingTable>, RowsError
     if address.contains("://") && !is_in_bucket(address) {
         return Ok(None);
     }
-    let (folder, pattern) = match address.find(PATTERN).filter(|_| !Path::new(address).exists()) {
-        Some(begin) => address.split_at(address[..begin].rfind('/').map_or(0, |end| end + 1)),
-        None => (address, ""),
+    let (folder, pattern) = match address.find(PATTERN) {
+        Some(begin) if !Path::new(address).exists() => {
+            address.split_at(address[..begin].rfind('/').map_or(0, |end| end + 1))
+        }
+        _ => (address, ""),
     };
     let table = EnclosingTable::of(if folder.is_empty() { "." } else { folder }, &[TableKind::Delta]).await?;
     let whole = |mut table: EnclosingTable| {

@@ -151,7 +151,9 @@ impl Source {
         quarantine: Arc<Quarantine>,
     ) -> Result<Self, RowsError> {
         let address = selection.from.first().and_then(|from| database::DatabaseAddress::parse(from));
-        if let Some(address) = address.filter(|_| plan.is_of_database()) {
+        if let Some(address) = address
+            && plan.is_of_database()
+        {
             return Self::database(&address?, selection, rows, quarantine).await;
         }
         let (catalog, slices) = plan.part(part).await?;

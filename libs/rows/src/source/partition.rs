@@ -24,9 +24,10 @@ pub(super) fn without_partly_stored(
 ) -> SchemaRef {
     let mut is_kept = |field: &&FieldRef| {
         let is_in_folders = |file: &InputFile| file.partitions.iter().any(|(name, _)| name == field.name());
-        let Some(file) = Traits::of(field).absent_in.filter(|_| files.iter().all(is_in_folders)) else {
+        let Some(file) = Traits::of(field).absent_in else { return true };
+        if !files.iter().all(is_in_folders) {
             return true;
-        };
+        }
         notes.push(format!(
             "'{}' is taken from the names of the folders, because {file} lacks it",
             field.name()

@@ -24,8 +24,10 @@ pub(super) fn without_own_headers(message: BorrowedMessage<'_>) -> OwnedMessage 
     // SAFETY: The message is alive and owns its headers, and this function owns the message.
     unsafe {
         rd_kafka_message_headers(message.ptr(), &raw mut headers);
-        for name in OWN_HEADERS.into_iter().filter(|_| !headers.is_null()) {
-            rd_kafka_header_remove(headers, name.as_ptr());
+        if !headers.is_null() {
+            for name in OWN_HEADERS {
+                rd_kafka_header_remove(headers, name.as_ptr());
+            }
         }
     }
     message.detach()

@@ -74,7 +74,8 @@ pub(super) fn send(
     is_bare: bool,
 ) -> Result<(), KafkaError> {
     // The headers are copied as a whole: reading a header whose name is not UTF-8 panics.
-    let mut headers = message.headers().filter(|_| !is_bare).cloned().unwrap_or_default();
+    let copied = if is_bare { None } else { message.headers().cloned() };
+    let mut headers = copied.unwrap_or_default();
     for (key, value) in &letter.headers {
         headers = headers.insert(Header { key, value: Some(value) });
     }
@@ -86,7 +87,9 @@ pub(super) fn send(
     if let Some(key) = message.key().or_else(|| place_in_topic.as_ref().map(String::as_bytes)) {
         record = record.key(key);
     }
-    if let Some(millis) = message.timestamp().to_millis().filter(|_| !is_bare) {
+    if let Some(millis) = message.timestamp().to_millis()
+        && !is_bare
+    {
         record = record.timestamp(millis);
     }
     let begun = Instant::now();

@@ -46,9 +46,9 @@ fn tenths(bins: &[Bin]) -> Vec<(f64, f64)> {
         let count = bin.count as f64;
         let decile = Some(((counted + count / 2.0) / tenth) as usize);
         counted += count;
-        match merged.last_mut().filter(|_| decile == previous) {
-            Some(last) => *last = (bin.edge, last.1 + count),
-            None => merged.push((bin.edge, count)),
+        match merged.last_mut() {
+            Some(last) if decile == previous => *last = (bin.edge, last.1 + count),
+            _ => merged.push((bin.edge, count)),
         }
         previous = decile;
     }

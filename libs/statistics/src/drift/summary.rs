@@ -85,12 +85,19 @@ impl Summary {
             known.iter().all(fits) || numbers.iter().all(fits)
         };
         let precisions: [fn(f64) -> f64; 2] = [|it| half::f16::from_f64(it).into(), |it| (it as f32).into()];
-        let Some(round) = precisions.into_iter().find(is_of_one_side).filter(|_| !known.is_empty()) else {
+        if known.is_empty() {
+            return Cow::Borrowed(current);
+        }
+        let Some(round) = precisions.into_iter().find(is_of_one_side) else {
             return Cow::Borrowed(current);
         };
         let by_rounded: HashMap<u64, f64> = known.into_iter().map(|it| (round(it).to_bits(), it)).collect();
         let common = |it: &f64| {
-            by_rounded.get(&round(*it).to_bits()).filter(|_| it.fract() != 0.0).copied().unwrap_or(*it)
+            if it.fract() == 0.0 {
+                *it
+            } else {
+                by_rounded.get(&round(*it).to_bits()).copied().unwrap_or(*it)
+            }
         };
         Cow::Owned(ColumnValues::Numbers(numbers.iter().map(common).collect()))
     }
@@ -302,8 +309,8 @@ pub(super) fn with_other(
 fn unnamed_rows_max(named: &BTreeMap<String, u64>) -> u64 {
     let mut counts = Vec::from_iter(named.values().copied());
     counts.sort_unstable();
-    let median = counts.get(counts.len() / 2).filter(|_| counts.len() >= 2 * CATEGORIES_PER_BIN);
-    UNNAMED_ROWS_MAX + 2 * median.copied().unwrap_or_default()
+    let median = if counts.len() >= 2 * CATEGORIES_PER_BIN { counts[counts.len() / 2] } else { 0 };
+    UNNAMED_ROWS_MAX + 2 * median
 }
 
 /// The chi-squared test needs large expected counts. Beside a large reference, a new category has a small one even

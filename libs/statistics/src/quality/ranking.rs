@@ -126,8 +126,12 @@ impl Ranking {
     /// Points from the highest score to the lowest, evenly spread along the ROC curve. Empty unless there are rows of
     /// both kinds.
     pub(super) fn curve(&self, score: impl Fn(usize) -> f64) -> Vec<CurvePoint> {
+        let has_both_kinds = self.positives > 0.0 && self.negatives > 0.0;
+        if !has_both_kinds {
+            return Vec::new();
+        }
         let (mut points, mut hits, mut false_alarms, mut last_step) = (Vec::new(), 0.0, 0.0, None);
-        for tie in self.ties().rev().filter(|_| self.positives > 0.0 && self.negatives > 0.0) {
+        for tie in self.ties().rev() {
             (hits, false_alarms) = (hits + tie.positives, false_alarms + tie.negatives);
             let (recall, false_positive_rate) = (hits / self.positives, false_alarms / self.negatives);
             let step = Some((f64::midpoint(recall, false_positive_rate) * (POINTS_MAX - 1) as f64) as usize);

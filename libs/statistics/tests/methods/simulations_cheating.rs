@@ -172,7 +172,7 @@ fn rankers(random: &mut StdRng, trick: Trick, metric: Metric) -> Measurement {
         let is_bad = shown.iter().all(|gain| *gain == 0.0);
         let scores = ListScores::of(&Vec::from_iter((1..).zip(shown)), 3);
         DrawnList {
-            scores: Some(scores).filter(|_| !(trick == Trick::DropsRequests && is_bad)),
+            scores: (!(trick == Trick::DropsRequests && is_bad)).then_some(scores),
             // The stable version answers in its place, and earns these labels.
             has_failed: trick == Trick::FailsLive && random.random_bool(0.3),
             epoch: 0,
@@ -224,7 +224,8 @@ fn no_candidate_passes_by_shaping_its_own_yardstick() {
                 Model::Regressor => on_same_rows(regressors(random, trick), trick, metric),
                 Model::Ranker => rankers(random, trick, metric),
             };
-            let share = (0..RUNS).filter(|_| passes(measure(), metric, margin)).count() as f64 / RUNS as f64;
+            let passed: usize = (0..RUNS).map(|_| usize::from(passes(measure(), metric, margin))).sum();
+            let share = passed as f64 / RUNS as f64;
             let is_right = if trick == Trick::None { share >= 0.8 } else { share <= 0.05 };
             assert!(is_right, "{metric:?} of a {model:?} that tries {trick:?} passes {share} of the time");
         }

@@ -176,7 +176,7 @@ fn the_interval_of_a_high_auc_with_twenty_positives_covers_the_truth() {
 fn the_interval_of_the_label_coverage_covers_the_truth() {
     let mut random = StdRng::seed_from_u64(4);
     let is_covered = |_: &usize| {
-        let labelled = (0..ROWS).filter(|_| random.random_bool(0.3)).count();
+        let labelled = (0..ROWS).map(|_| usize::from(random.random_bool(0.3))).sum::<usize>();
         Estimate::share(labelled as u64, ROWS as u64).unwrap().interval(Alpha::FIVE_PERCENT).contains(0.3)
     };
     let share = (0..ROUNDS).filter(is_covered).count() as f64 / ROUNDS as f64;

@@ -40,7 +40,7 @@ fn advantage([stable, candidate]: &[LabelledSample; 2], metric: Metric, labels: 
 fn passes(metric: Metric, margin: f64, labels: usize, mut draw: impl FnMut() -> [LabelledSample; 2]) -> f64 {
     let mut is_passed =
         || quality(advantage(&draw(), metric, labels), margin, ALPHA).verdict == Verdict::Pass;
-    (0..ROUNDS).filter(|_| is_passed()).count() as f64 / ROUNDS as f64
+    (0..ROUNDS).map(|_| usize::from(is_passed())).sum::<usize>() as f64 / ROUNDS as f64
 }
 
 #[test]
@@ -94,8 +94,10 @@ fn logistic(logit: f64) -> f64 {
 /// Measures as a comparison does. With `missing`, a row without a label counts as negative.
 fn judge(rows: &[Row], has_missing: bool, metric: Metric) -> Evidence {
     let mut coverage = Coverage::default();
-    for row in rows.iter().filter(|_| !has_missing) {
-        if row.has_label { &mut coverage.labelled } else { &mut coverage.unlabelled }.add(row.scores.0);
+    if !has_missing {
+        for row in rows {
+            if row.has_label { &mut coverage.labelled } else { &mut coverage.unlabelled }.add(row.scores.0);
+        }
     }
     let own_labels = rows.iter().filter(|row| row.has_label).count() as u64;
     let rows = Vec::from_iter(rows.iter().filter(|row| row.has_label || has_missing));
@@ -151,7 +153,7 @@ fn a_worse_model_does_not_pass_by_what_the_measurement_lacks_and_no_gate_waits_w
                 assert_ne!(found, Evidence::TooFewLabels, "{metric:?}, {kind}");
                 matches!(found, Evidence::Judged(judgement) if judgement.verdict == Verdict::Pass)
             };
-            let passed = (0..100).filter(|_| is_passed()).count();
+            let passed = (0..100).map(|_| usize::from(is_passed())).sum::<usize>();
             assert!(
                 if kind == "equal" { passed >= 80 } else { passed <= 5 },
                 "{metric:?}, {kind}: {passed} of 100"
@@ -199,7 +201,7 @@ fn recall_passes(frauds: usize, margin: f64, lost: f64, gained: f64) -> f64 {
             }
         }
     };
-    (0..ROUNDS).filter(|_| passes()).count() as f64 / ROUNDS as f64
+    (0..ROUNDS).map(|_| usize::from(passes())).sum::<usize>() as f64 / ROUNDS as f64
 }
 
 #[test]
@@ -236,7 +238,7 @@ fn money_passes(frauds: u64, sigma: f64, caught_by_candidate: f64) -> f64 {
             PairedAdvantage::of(metric, [difference.value, interval.lower(), interval.upper()], 200 * frauds);
         quality(advantage, 0.05, ALPHA).verdict == Verdict::Pass
     };
-    let passed = (0..ROUNDS).filter(|_| passes()).count() as f64 / ROUNDS as f64;
+    let passed = (0..ROUNDS).map(|_| usize::from(passes())).sum::<usize>() as f64 / ROUNDS as f64;
     println!("{frauds} frauds, sigma {sigma}, recall {caught_by_candidate}: {passed:.3} pass");
     passed
 }

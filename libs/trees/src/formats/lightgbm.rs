@@ -54,7 +54,8 @@ impl<'a> Section<'a> {
 pub fn read_lightgbm(bytes: &[u8]) -> Result<Booster, TreeError> {
     let text = str::from_utf8(bytes).map_err(|_| unsupported("its text is not UTF-8"))?;
     // Releases before 2.2 go from the last tree to the importances.
-    let early_end = || text.split_once("\nfeature importances:").filter(|_| text.contains("\nversion=v2"));
+    let early_end =
+        || if text.contains("\nversion=v2") { text.split_once("\nfeature importances:") } else { None };
     let (model, trailer) =
         text.split_once("\nend of trees").or_else(early_end).ok_or_else(|| invalid(CUT_OFF))?;
     let has_parameters = trailer.contains("\nend of parameters");

@@ -19,7 +19,7 @@ impl Booster {
         let codes_needed = self.codes_needed();
         let is_paired = self.unpaired_categories.is_empty();
         let mut all: BTreeMap<usize, CategoryValues> =
-            self.categories.iter().filter(|_| is_paired).cloned().collect();
+            if is_paired { self.categories.iter().cloned().collect() } else { BTreeMap::new() };
         for (name, values) in stated {
             // LightGBM writes underscores for spaces.
             let feature = features.get(name).or_else(|| features.get(&name.replace(' ', "_")));

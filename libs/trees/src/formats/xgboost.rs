@@ -176,9 +176,11 @@ pub fn read_xgboost(bytes: &[u8]) -> Result<Booster, TreeError> {
     let (model, tree_weights) = trees_of(gradient_booster)?;
     // Only the classes for scikit-learn stop at the best iteration. `Booster.predict` uses all trees.
     let estimator = attributes.get("scikit_learn");
-    let best_iteration = parameter(&attributes, "best_iteration")?.filter(|_| estimator.is_some());
+    let best_iteration = parameter(&attributes, "best_iteration")?;
+    let best_iteration = if estimator.is_some() { best_iteration } else { None };
     let tree_limit = parameter::<u32>(&attributes, "best_ntree_limit")?;
-    let tree_limit = tree_limit.filter(|_| release < PARALLEL_TREES_SINCE && best_iteration.is_some());
+    let tree_limit =
+        if release < PARALLEL_TREES_SINCE && best_iteration.is_some() { tree_limit } else { None };
     let last = tree_limit.and_then(|limit| limit.checked_sub(1)).or(best_iteration);
     let used = last.map_or(Ok(model.trees.len()), |last| model.trees_up_to(last, outputs))?;
     let estimator = estimator.map(|text| serde_json::from_slice::<Estimator>(&without_nan(text.as_bytes())));
@@ -492,7 +494,7 @@ impl Forest {
             leaf.map_err(|_| unsupported("its leaves have several outputs, in a format before XGBoost 3.2"))?;
         let leaves = tree.left_children.len().div_ceil(2);
         let is_whole = width == self.outputs && tree.leaf_weights.len() / width >= leaves;
-        let values = tree.leaf_weights.chunks_exact(width).nth(leaf).filter(|_| is_whole);
+        let values = if is_whole { tree.leaf_weights.chunks_exact(width).nth(leaf) } else { None };
         values.ok_or_else(|| invalid("a leaf does not have a value for each output"))
     }
 

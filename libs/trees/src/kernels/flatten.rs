@@ -37,7 +37,10 @@ impl<K: PartialEq> FlatTree<K> {
     /// If the tree is full and each level has one test, as in CatBoost, returns the first split of each level.
     pub(super) fn levels(&self) -> Option<&[FlatSplit<K>]> {
         let is_full = self.depth < 32 && self.splits.len() + 1 == 1 << self.depth;
-        let levels = self.splits.get(..self.depth).filter(|_| is_full)?;
+        if !is_full {
+            return None;
+        }
+        let levels = self.splits.get(..self.depth)?;
         let is_like_its_level = |split: &FlatSplit<K>| {
             let first = &levels[self.depth - 1 - (split.right_leaf - split.first_leaf).ilog2() as usize];
             (split.source, &split.limit, split.set, split.missing_goes_right)

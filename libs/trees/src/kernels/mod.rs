@@ -191,7 +191,7 @@ impl<F: Float> Kernels<F> {
         for first in rows.clone().step_by(block_rows) {
             let block = first..rows.end.min(first + block_rows);
             let count = block.len();
-            let blocks = self.blocks.as_ref().filter(|_| count >= self.block_rows_min);
+            let blocks = if count >= self.block_rows_min { self.blocks.as_ref() } else { None };
             let stride = if blocks.is_some() { BLOCK_ROWS } else { count };
             sums.clear();
             sums.extend(self.initial_sums.iter().flat_map(|sum| std::iter::repeat_n(*sum, stride)));

@@ -200,7 +200,8 @@ impl Block {
 
     /// The column, if the feature has exactly its values.
     pub(super) fn as_it_is<'a>(&self, chunk: &'a Chunk<'_>) -> Option<FeatureBytes<'a>> {
-        chunk.numbers(self.number_column().filter(|_| self.ops.iter().all(|op| op.is_refusal()))?)
+        let column = self.number_column()?;
+        if self.ops.iter().all(|op| op.is_refusal()) { chunk.numbers(column) } else { None }
     }
 
     /// Replaces `values` by the feature of each row. The block must not have terms.

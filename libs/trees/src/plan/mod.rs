@@ -232,7 +232,10 @@ impl PlanFile {
                 _ => return None,
             }
         }
-        let mut trees = self.trees.first_mut().filter(|_| output.labels.is_none())?.take()?;
+        if output.labels.is_some() {
+            return None;
+        }
+        let mut trees = self.trees.first_mut()?.take()?;
         for score in &mut trees.scores {
             (score.base, score.factor) = (score.base * factor, score.factor * factor);
         }

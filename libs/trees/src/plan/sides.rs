@@ -150,7 +150,10 @@ impl<'a> Sides<'a> {
             for (row, (sides, is_used)) in sides.iter_mut().zip(&mut is_used).enumerate() {
                 let is_true = |operand: usize| operands[operand][row] != 0.0;
                 for (index, operand) in expression.operands.iter().enumerate() {
-                    let Some(block) = operand.block().filter(|_| is_used[column]) else { continue };
+                    let Some(block) = operand.block() else { continue };
+                    if !is_used[column] {
+                        continue;
+                    }
                     is_used[block.column] |= match expression.operation {
                         Operation::And => is_true(1 - index),
                         Operation::Or => !is_true(1 - index),

@@ -120,7 +120,8 @@ impl Step {
             Self::Best => Some(1),
             Self::OneHot(classes) => (width == 1 && (1..=SCORES_MAX).contains(classes)).then_some(*classes),
             Self::Votes | Self::OneVersusRest => classes_of(width),
-            Self::Couple(sigmoids) => classes_of(width).filter(|_| sigmoids.len() == width),
+            Self::Couple(sigmoids) if sigmoids.len() == width => classes_of(width),
+            Self::Couple(_) => None,
             _ => Some(width),
         }
     }

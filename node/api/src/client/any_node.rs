@@ -35,7 +35,10 @@ where
     // The server that answered last comes first. The others keep their order.
     servers.sort_by_key(|server| Some(server) != before.as_ref());
     let (server, reached) = first_of(servers, HEAD_START, connect).await?;
-    if let Some(warn) = super::ON_WARNING.get().filter(|_| server != preferred && !is_known) {
+    if let Some(warn) = super::ON_WARNING.get()
+        && server != preferred
+        && !is_known
+    {
         warn(&format!("{preferred} does not answer; {server} does"));
     }
     *ANSWERED.lock() = Some(server.clone());

@@ -120,7 +120,7 @@ pub async fn connect_with(server: &str, credentials: &UserAuth) -> Result<Channe
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .tcp_nodelay(true);
     let host = endpoint.uri().host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
-    let token = credentials.token.as_ref().filter(|_| tls_address.is_some() || is_loopback(&host));
+    let token = if tls_address.is_some() || is_loopback(&host) { credentials.token.as_ref() } else { None };
     if token.is_none() && credentials.is_explicit {
         return Err(ClientError::Local(format!(
             "a token is sent only over TLS: give the server as {HTTPS}{host_port}"

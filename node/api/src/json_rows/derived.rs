@@ -91,7 +91,7 @@ pub(super) fn derive(body: Json<'_>, schema: &RequestSchema, dialect: Dialect) -
     Derived {
         read: RowsRequest { request, form, rows, kept, as_sent: Default::default(), is_wrapped: false },
         is_complete,
-        nested_problem: problem.filter(|_| cells.is_nested),
+        nested_problem: if cells.is_nested { problem } else { None },
     }
 }
 

@@ -13,9 +13,9 @@ const DEPTH_MAX: usize = 16;
 pub(super) fn rewritten(value: Json<'_>, data_type: DataType, shape: &[i64]) -> Option<String> {
     let mut flat = FlatValue { data_type, elements: Vec::new(), nesting: Vec::new(), element_depth: None };
     let takes_several = data_type != DataType::Bytes && row_axes(shape).iter().any(|length| *length != 1);
-    match value.as_str().filter(|_| takes_several) {
-        Some(text) => flat.add_numbers(written_list(&text)?.into_iter(), 0)?,
-        None => flat.add(value, 0)?,
+    match value.as_str() {
+        Some(text) if takes_several => flat.add_numbers(written_list(&text)?.into_iter(), 0)?,
+        _ => flat.add(value, 0)?,
     }
     let mut text = String::new();
     nest(&flat.elements, &row_shape(shape, flat.elements.len(), &flat.nesting)?, &mut text);

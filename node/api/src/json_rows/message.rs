@@ -139,9 +139,9 @@ fn by_own_names(by_name: &BTreeMap<&str, usize>, schema: &RequestSchema) -> BTre
         let matrix = matrix_names.find(name).map(|at| matrices[at]);
         let is_matrix = matrix.is_some_and(|matrix| name_in(schema, matrix) == *name);
         let exact = schema.position(name);
-        let field = schema.meant_by(name).filter(|_| exact.is_some() || !is_matrix);
-        let matrix = matrix.filter(|_| is_matrix || field.is_none());
-        let fields = field.into_iter().chain(exact.filter(|_| exact != field));
+        let field = if exact.is_some() || !is_matrix { schema.meant_by(name) } else { None };
+        let matrix = if is_matrix || field.is_none() { matrix } else { None };
+        let fields = field.into_iter().chain(if exact == field { None } else { exact });
         for target in fields.filter(|at| may_be_sent(&schema.fields[*at])).chain(matrix) {
             candidates.entry(target).or_default().push(name);
         }

@@ -203,7 +203,9 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         let is_empty = |(name, value): (Cow<'_, str>, Json<'_>)| {
             self.lists_items(&name, value) && value.elements().next().is_none()
         };
-        if let Some(ranking) = self.schema.ranking.as_ref().filter(|_| columns.entries().any(is_empty)) {
+        if let Some(ranking) = self.schema.ranking.as_ref()
+            && columns.entries().any(is_empty)
+        {
             return Err(ranking.no_candidates());
         }
         if self.is_record(columns) {
@@ -472,7 +474,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         let RequestSchema { fields, matrices, .. } = self.schema;
         let of_matrix = || Some(fields.len() + matrices.iter().position(|matrix| matrix.input.name == name)?);
         let is_of_main = self.schema.main.matrix.as_ref().is_some_and(|matrix| matrix.name == name);
-        let exact = self.schema.position(name).filter(|_| !is_of_main);
+        let exact = if is_of_main { None } else { self.schema.position(name) };
         match exact {
             Some(_) if self.prefers_exact_names => exact,
             Some(_) => self.schema.meant_by(name),
@@ -484,7 +486,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
     fn only_field(&self, value: Json<'_>) -> Result<usize, String> {
         let fields = &self.schema.fields;
         let (main, is_list) = (&self.schema.main, value.kind() == JsonKind::List);
-        let matrix = main.matrix.as_ref().filter(|_| is_list).map(|matrix| &matrix.name);
+        let matrix = if is_list { main.matrix.as_ref().map(|matrix| &matrix.name) } else { None };
         if let Some(name) = matrix.or(main.unnamed.as_ref()) {
             return self.index_of(name, None);
         }
@@ -532,7 +534,8 @@ impl<'s, 'j> JsonTable<'s, 'j> {
 }
 
 fn only(mut indexes: impl Iterator<Item = usize>) -> Option<usize> {
-    indexes.next().filter(|_| indexes.next().is_none())
+    let first = indexes.next()?;
+    indexes.next().is_none().then_some(first)
 }
 
 /// The name of a field, or of a matrix after the fields.

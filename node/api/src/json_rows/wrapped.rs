@@ -13,7 +13,10 @@ use crate::RequestError;
 /// `None` unless the body has the model's envelope.
 pub(super) fn rows_in<'j>(body: Json<'j>, schema: &RequestSchema, dialect: Dialect) -> Option<Unwrapped<'j>> {
     let is_of_rest = matches!(dialect, Dialect::Predict | Dialect::Mlflow);
-    schema.envelope.as_ref().filter(|_| is_of_rest)?.unwrap_request(body)
+    if !is_of_rest {
+        return None;
+    }
+    schema.envelope.as_ref()?.unwrap_request(body)
 }
 
 pub(super) fn require_only_rows(unwrapped: &Unwrapped<'_>) -> Result<(), RequestError> {

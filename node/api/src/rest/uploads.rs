@@ -178,7 +178,8 @@ fn as_json(
             json.push_str(if at == 0 { "" } else { "," });
             push_quoted(name, &mut json);
             json.push(':');
-            match str::from_utf8(&part.content).ok().filter(|_| !part.is_file) {
+            let text = if part.is_file { None } else { str::from_utf8(&part.content).ok() };
+            match text {
                 None => json.extend(["{\"b64\":\"", &STANDARD.encode(&part.content), "\"}"]),
                 Some("") if !takes_strings => json.push_str("null"),
                 // Only a whole value passes, so a part cannot add fields.

@@ -54,7 +54,10 @@ pub fn unknown_keys(of_live: &Map<String, Value>) -> Vec<&str> {
 pub fn feature_names(signature: &Signature) -> Vec<String> {
     let by_column = signature.by_column();
     let has_names = by_column.inputs.iter().all(|input| input.shape.len() <= 1);
-    by_column.inputs.iter().filter(|_| has_names).map(|input| input.name.clone()).collect()
+    if !has_names {
+        return Vec::new();
+    }
+    by_column.inputs.iter().map(|input| input.name.clone()).collect()
 }
 
 /// Whether inherited facts leave each feature its `own` name. With them the features have the names `given`. A sample

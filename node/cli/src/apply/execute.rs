@@ -126,7 +126,9 @@ pub async fn execute(
         ApplyStep::Push { label, .. } => Some(label),
         _ => None,
     });
-    if let Some(label) = pushed.filter(|_| manifest.route.is_none()) {
+    if let Some(label) = pushed
+        && manifest.route.is_none()
+    {
         model::print_traffic_hint(client, name, label).await?;
     }
     let kept = diff::kept_line(plan);

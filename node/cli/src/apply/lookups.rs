@@ -78,11 +78,13 @@ pub async fn rebind(
     let serving = current.route.as_ref().map(serving_versions).unwrap_or_default();
     let target = current.rollback.as_ref().map(|rollback| rollback.version.as_str());
     let mut schemas = BTreeMap::new();
-    for version in serving.iter().chain(&release.versions).chain(&target).filter(|_| !serving.is_empty()) {
-        let request = RequestSchemaRequest { model: model.to_owned(), version: (*version).to_owned() };
-        // A version that is not ready has no schema.
-        if let Ok(schema) = client.request_schema(request).await {
-            schemas.insert(*version, RequestSchema::from_wire(schema.into_inner()));
+    if !serving.is_empty() {
+        for version in serving.iter().chain(&release.versions).chain(&target) {
+            let request = RequestSchemaRequest { model: model.to_owned(), version: (*version).to_owned() };
+            // A version that is not ready has no schema.
+            if let Ok(schema) = client.request_schema(request).await {
+                schemas.insert(*version, RequestSchema::from_wire(schema.into_inner()));
+            }
         }
     }
     let (mut kept, mut warnings) = (Bindings::new(), Vec::new());

@@ -184,7 +184,9 @@ fn configuration(manifest: &ModelManifest, current: Option<&Model>) -> Result<Op
 }
 
 fn kept(manifest: &ModelManifest, current: Option<&Model>) -> Vec<String> {
-    let current = current.filter(|_| manifest.lists_versions);
+    if !manifest.lists_versions {
+        return Vec::new();
+    }
     let existing = current.map(|model| &model.versions[..]).unwrap_or_default();
     let named = |version: &&Version| manifest.versions.iter().any(|desired| desired.label == version.label);
     existing.iter().filter(|version| !named(version)).map(|version| version.label.clone()).collect()

@@ -32,7 +32,9 @@ pub async fn fetch(
         };
         let resolved = push_from::resolve(&source).await?;
         let existing = push_from::existing_version(known, &resolved, Some(&version.label), &version.settings);
-        if let Some(existing) = existing.filter(|_| !spec.adds_files()) {
+        if let Some(existing) = existing
+            && !spec.adds_files()
+        {
             version.artifact = LocalArtifact::in_cluster(existing.sha256.clone());
             continue;
         }

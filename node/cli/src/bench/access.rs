@@ -53,7 +53,9 @@ pub(super) fn access(
     let says_who = headers.iter().any(|header| {
         header.split('=').next().is_some_and(|name| name.trim().eq_ignore_ascii_case("authorization"))
     });
-    if let Some(token) = credentials.token.as_ref().filter(|_| !says_who && (is_private || is_loopback(host)))
+    if let Some(token) = credentials.token.as_ref()
+        && !says_who
+        && (is_private || is_loopback(host))
     {
         headers.push(format!("authorization=Bearer {token}"));
     }

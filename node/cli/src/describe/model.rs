@@ -203,7 +203,9 @@ fn input_lines(schema: &RequestSchema) -> Vec<String> {
             && !offered_fields(schema).any(|offered| offered.name == field.name)
     });
     let mut lines: Vec<String> = offered_fields(schema).chain(only_kept).map(line).collect();
-    if let Some(matrix) = schema.matrices.first().filter(|_| !schema.has_lookups()) {
+    if let Some(matrix) = schema.matrices.first()
+        && !schema.has_lookups()
+    {
         let (name, datatype) = (matrix.input.name.clone(), matrix.input.data_type.name().to_owned());
         let tensor = tensor_line(&Tensor { name, datatype, shape: matrix.input.shape.clone() });
         let is_in_order = offered_fields(schema).map(|field| &field.name).eq(&matrix.columns);

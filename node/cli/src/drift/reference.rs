@@ -348,7 +348,9 @@ fn add_columns(
                 categorical.iter().any(|named| named == name || Some(named) == source.as_ref());
             let mut column = drift_report::summarize(feature, bins, is_categorical);
             column.source = source.unwrap_or_default();
-            column.mean = column.mean.filter(|_| has_digests);
+            if !has_digests {
+                column.mean = None;
+            }
             if !is_categorical && matches!(feature.values, ColumnValues::Categories(_)) {
                 let known = inputs
                     .iter()

@@ -206,9 +206,9 @@ async fn push(
     }
     // If the import brought nothing new, the route stays as it is, because somebody may have changed it
     // since.
-    match plan.versions.last().filter(|_| is_news) {
-        Some(latest) => route(client, name, &label(latest.number), timeout).await,
-        None => Ok(()),
+    match plan.versions.last() {
+        Some(latest) if is_news => route(client, name, &label(latest.number), timeout).await,
+        _ => Ok(()),
     }
 }
 

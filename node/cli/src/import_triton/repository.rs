@@ -72,7 +72,11 @@ fn plan(folder: &Path) -> Result<ImportPlan, String> {
     }
     let mut numbers = Vec::new();
     for path in entries(folder)? {
-        numbers.extend(version_number(&path).filter(|_| path.is_dir()));
+        if let Some(number) = version_number(&path)
+            && path.is_dir()
+        {
+            numbers.push(number);
+        }
     }
     let chosen = mapped.policy.choose(numbers.clone());
     if chosen.is_empty() {
@@ -95,7 +99,7 @@ fn plan(folder: &Path) -> Result<ImportPlan, String> {
 
 /// Like Triton, ignores folders whose names are not numbers or begin with 0.
 fn version_number(path: &Path) -> Option<u64> {
-    name_of(path).parse().ok().filter(|_| !name_of(path).starts_with('0'))
+    if name_of(path).starts_with('0') { None } else { name_of(path).parse().ok() }
 }
 
 /// Without a file, Triton reads everything from the model, and so does Starling.

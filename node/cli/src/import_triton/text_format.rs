@@ -253,7 +253,10 @@ fn unescape(escape: &str, text: &mut Vec<u8>) -> Option<usize> {
         'u' | 'U' => {
             let wanted = if letter == 'u' { 4 } else { 8 };
             let (code, length) = number(digits, 16, wanted)?;
-            let character = char::from_u32(code).filter(|_| length == wanted)?;
+            if length != wanted {
+                return None;
+            }
+            let character = char::from_u32(code)?;
             text.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
             return Some(1 + length);
         }

@@ -188,15 +188,19 @@ fn versions(versions: &[QualityGroup], names: &[&str]) -> Vec<String> {
 fn classes(versions: &[QualityGroup], is_wanted: bool) -> Vec<String> {
     let names = ["precision", "recall", "f1", "auc", "averagePrecision"];
     let mut rows = Vec::new();
-    for version in versions.iter().filter(|_| is_wanted) {
-        for class in &version.classes {
-            let mut cells = vec![
-                class.name.escape_debug().to_string(),
-                version.version.clone(),
-                HumanCount(class.labeled).to_string(),
-            ];
-            cells.extend(names.map(|name| estimate(class.metrics.iter().find(|metric| metric.name == name))));
-            rows.push(cells);
+    if is_wanted {
+        for version in versions {
+            for class in &version.classes {
+                let mut cells = vec![
+                    class.name.escape_debug().to_string(),
+                    version.version.clone(),
+                    HumanCount(class.labeled).to_string(),
+                ];
+                cells.extend(
+                    names.map(|name| estimate(class.metrics.iter().find(|metric| metric.name == name))),
+                );
+                rows.push(cells);
+            }
         }
     }
     if rows.is_empty() {

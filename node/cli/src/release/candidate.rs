@@ -85,7 +85,8 @@ impl Candidate {
         args: &ReleaseArgs,
         live: Option<&Version>,
     ) -> Result<Self, CliError> {
-        let base = live.filter(|_| !args.default_settings).and_then(|live| live.settings).unwrap_or_default();
+        let inherited = if args.default_settings { None } else { live.and_then(|live| live.settings) };
+        let base = inherited.unwrap_or_default();
         let settings = args.version.settings_over(base);
         let checked =
             version_settings::check(&settings).and_then(|()| version_settings::check_new(&settings));
@@ -119,8 +120,10 @@ impl Candidate {
                     "warning: the node runs an older release, so inputs and outputs are checked only after the push",
                 );
                 let is_live = live_files == Some(maker.files_of(&artifact)?);
-                let same_versions =
-                    live.filter(|_| is_live).map(|live| live.label.clone()).into_iter().collect();
+                let same_versions = match live {
+                    Some(live) if is_live => vec![live.label.clone()],
+                    _ => Vec::new(),
+                };
                 InspectVersionResponse { same_versions, ..InspectVersionResponse::default() }
             }
         };
@@ -166,8 +169,11 @@ impl Maker<'_> {
             && (copy.steps.is_some()
                 || copy.path.is_file()
                 || has_saved_model(&copy.path) && !has_own_sample());
-        let sample =
-            sample.filter(|_| is_pickle && args.version.sample.is_none()).map(|name| self.folder.join(name));
+        let sample = if is_pickle && args.version.sample.is_none() {
+            sample.map(|name| self.folder.join(name))
+        } else {
+            None
+        };
         let own_file_wins =
             copy.source.is_none() || live.origin.as_ref().is_some_and(|it| is_unmodified(&it.fingerprint));
         let options = (!files.options.is_empty()).then(|| LiveOptions::read(&live_file, own_file_wins));

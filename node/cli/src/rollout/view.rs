@@ -31,7 +31,9 @@ pub(super) fn lines(rollout: &Rollout) -> Vec<String> {
         lines.push(format!("problem: {}", rollout.problem));
     }
     // The next step comes before parts that may be long, because a small terminal shows only the beginning.
-    if let Some(next) = rollout.next.as_ref().filter(|_| !over) {
+    if let Some(next) = rollout.next.as_ref()
+        && !over
+    {
         lines.extend(next_lines(next, &rollout.gates));
     }
     if !rollout.versions.is_empty() {

@@ -157,7 +157,9 @@ fn change_line(rollout: &Rollout) -> String {
     if !rollout.problem.is_empty() {
         parts.push(format!("problem: {}", rollout.problem));
     }
-    if let Some(next) = rollout.next.as_ref().filter(|_| rollout.phase() != RolloutPhase::Finished) {
+    if let Some(next) = rollout.next.as_ref()
+        && rollout.phase() != RolloutPhase::Finished
+    {
         let waits_for = view::waits_for(next, &rollout.gates).join(", ");
         let waits_for = if waits_for.is_empty() { waits_for } else { format!(", waits for {waits_for}") };
         parts.push(format!("next: {}{waits_for}", next.what));

@@ -189,7 +189,10 @@ async fn require_apart(
 }
 
 pub(super) fn target(args: &RunArgs) -> Result<Option<SinkTarget>, CliError> {
-    let Some(to) = args.to.as_ref().filter(|_| !args.dry_run) else { return Ok(None) };
+    if args.dry_run {
+        return Ok(None);
+    }
+    let Some(to) = args.to.as_ref() else { return Ok(None) };
     let is_topic = |address: &String| starling_rows::stream::is_topic(address);
     match (args.from.iter().any(is_topic), is_topic(to)) {
         (true, true) if args.partition_by.is_empty() => return Ok(None),

@@ -63,7 +63,7 @@ impl Record {
             return Some(CloseCause::NothingTaken);
         }
         // While an answer is being sent, the head of the next request has no time limit.
-        let awaited = context.awaited_head.filter(|_| context.unsent_bytes == 0);
+        let awaited = if context.unsent_bytes == 0 { context.awaited_head } else { None };
         self.head = awaited.map(|number| match self.head {
             Some((known, since)) if known == number => (known, since),
             _ => (number, now),

@@ -115,7 +115,7 @@ impl PortEntry {
             PortProtocol::Metrics => Endpoints::metrics(),
         };
         // Probes and Prometheus come every few seconds, and belong to no trace.
-        let tracer = node.tracer.clone().filter(|_| protocol != PortProtocol::Metrics);
+        let tracer = if protocol == PortProtocol::Metrics { None } else { node.tracer.clone() };
         let (node, ids) = (Arc::clone(node), RequestIds::new());
         let entry = Self { protocol, endpoints, router, refusal_page: None, node, ids, tracer };
         // The counters exist before the first request, so that Prometheus can compute a rate.
@@ -186,9 +186,9 @@ impl PortEntry {
             (Ok(_), None) => self.nothing_there(request.uri().path()),
             (Err(refusal), _) => {
                 self.node.refusals.record(peer, name(endpoint), refusal).await;
-                match self.refusal_page.filter(|_| is_page) {
-                    Some(page) => page(&request, refusal).map(ResponseBody::Routed),
-                    None => self.refuse(refusal, endpoint),
+                match self.refusal_page {
+                    Some(page) if is_page => page(&request, refusal).map(ResponseBody::Routed),
+                    _ => self.refuse(refusal, endpoint),
                 }
             }
         };

@@ -112,7 +112,8 @@ impl Provider {
         let keys = self.keys.load();
         let key = match &header.kid {
             Some(kid) => keys.get(kid),
-            None => keys.values().next().filter(|_| keys.len() == 1),
+            None if keys.len() == 1 => keys.values().next(),
+            None => None,
         };
         let Some(key) = key else {
             self.unknown_key.notify_one();

@@ -130,7 +130,10 @@ impl ReadTimer {
     }
 
     fn keep(&mut self, bytes: usize, terms: ReadLimits<'_>) -> Result<(), InferError> {
-        let Some(admission) = terms.admission.filter(|_| bytes > 0) else { return Ok(()) };
+        if bytes == 0 {
+            return Ok(());
+        }
+        let Some(admission) = terms.admission else { return Ok(()) };
         self.room.get_or_insert_with(|| admission.begin()).keep(bytes as u64)
     }
 }

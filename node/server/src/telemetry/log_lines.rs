@@ -132,7 +132,12 @@ mod tests {
         let mut lines = Lines::default();
         let long = [&[b'x'; 9_999][..], b"\n"].concat();
         // A pipe holds 64 KiB, so without a reader there is no room for most of these lines.
-        let lost = (0..1_000).filter(|_| lines.write(writer.as_fd(), &long).is_err()).count() as u64;
+        let mut lost = 0_u64;
+        for _ in 0..1_000 {
+            if lines.write(writer.as_fd(), &long).is_err() {
+                lost += 1;
+            }
+        }
         assert!((990..1_000).contains(&lost), "{lost}");
 
         let mut heard = vec![0; 1 << 16];

@@ -23,13 +23,17 @@ pub(super) fn show(signals: &[SignalValue], model: &str, only: Option<&str>) -> 
             .strip_prefix(model)?
             .strip_prefix(' ')
             .filter(|label| only.is_none_or(|only| only == *label))?;
-        let value = signal
-            .value
-            .filter(|_| signal.kind == "version" && HEADLINE.contains(&signal.signal.as_str()))?;
+        let value = signal.value?;
+        if signal.kind != "version" || !HEADLINE.contains(&signal.signal.as_str()) {
+            return None;
+        }
         Some((format!("{} of {label}, last 7 days", title(&signal.signal)), number(&signal.signal, value)))
     };
     let drift = |signal: &SignalValue| {
-        let share = signal.value.filter(|_| signal.signal == "drift" && only.is_none())?;
+        if signal.signal != "drift" || only.is_some() {
+            return None;
+        }
+        let share = signal.value?;
         Some((format!("of the columns have drifted in {} rows", count(signal.requests)), percent(share)))
     };
     let facts: Vec<(String, String)> =

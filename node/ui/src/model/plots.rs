@@ -65,7 +65,10 @@ impl AlertLimit {
     pub(super) fn of(alert: &Resource, model: &str) -> Option<Self> {
         let condition = condition_of(&alert.document).ok()?;
         let is_meant = condition.only.as_ref().is_none_or(|only| matches_pattern(only, model));
-        let (value, signal) = (condition.limit().filter(|_| is_meant)?, condition.signal.name());
+        if !is_meant {
+            return None;
+        }
+        let (value, signal) = (condition.limit()?, condition.signal.name());
         Some(Self { signal, value, words: format!("alert {}", condition.describe_limit()?) })
     }
 }

@@ -191,7 +191,7 @@ fn input(tensor: &Tensor, fields: &Fields) -> Markup {
                     (sent.unwrap_or_default())
                 }
             } @else {
-                input name=(name) inputmode=[mode.filter(|_| is_single)]
+                input name=(name) inputmode=[if is_single { mode } else { None }]
                     value=(sent.map_or_else(|| example(tensor), str::to_owned));
             }
         }

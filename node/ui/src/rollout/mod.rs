@@ -164,7 +164,7 @@ fn lead(rollout: &Rollout, findings: &[Finding], view: &PageContext) -> Markup {
 
 /// Shows the next step and the condition that it waits for. A rollout that stands still has none.
 fn next(rollout: &Rollout) -> Markup {
-    let next = rollout.next.as_ref().filter(|_| rollout.phase() == RolloutPhase::Running);
+    let next = if rollout.phase() == RolloutPhase::Running { rollout.next.as_ref() } else { None };
     html! {
         @if let Some(next) = next {
             div.after #next {

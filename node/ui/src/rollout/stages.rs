@@ -27,7 +27,7 @@ pub(super) fn show(rollout: &Rollout, happened: &[RolloutHappening], view: &Page
                         li class=[(state == StageState::Done).then_some("done")]
                             aria-current=[(state == StageState::Present).then_some("step")] {
                             b { (label(rollout, stage)) }
-                            @if let Some(at) = entered(happened, place).filter(|_| place <= present) {
+                            @if let Some(at) = entered(happened, place) && place <= present {
                                 (view.time(at)) ", "
                             }
                             (text)

@@ -121,7 +121,10 @@ fn offers(rollout: &Rollout) -> Vec<Offer> {
 /// Nothing for experiments, where each arm can win, and for a stage that was approved.
 fn promotion(rollout: &Rollout) -> Option<Offer> {
     let (candidate, stable) = (candidate(rollout), stable(rollout));
-    let stage = rollout.stages.get(rollout.stage as usize).filter(|_| !candidate.is_empty())?;
+    if candidate.is_empty() {
+        return None;
+    }
+    let stage = rollout.stages.get(rollout.stage as usize)?;
     let next = rollout.stages.get(rollout.stage as usize + 1);
     let awaits_approval = stage.until_approved && rollout.phase() != RolloutPhase::Held;
     let (button, question, follows) = match next {

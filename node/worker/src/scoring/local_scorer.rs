@@ -300,9 +300,9 @@ fn open(
     let devices = if matches!(kind, ModelKind::Python) { vec![Device::Cpu] } else { runtime_options.devices };
     let configured = runtime.with_options(EngineOptions { devices, ..runtime_options });
     let runtime = configured.map_err(ScoringError::setup)?;
-    let runtime = match remote.filter(|_| kind == ModelKind::Remote) {
-        Some(access) => remote_calls::prepare(runtime, access, &path)?,
-        None => runtime,
+    let runtime = match remote {
+        Some(access) if kind == ModelKind::Remote => remote_calls::prepare(runtime, access, &path)?,
+        _ => runtime,
     };
     let model = LocalModel::open_with_max_batch(&runtime, &path, device, threads, max_batch)
         .map_err(|error| wrong(error.to_string()))?;

@@ -88,10 +88,9 @@ impl<'a> MessageReader<'a> {
             self.known.push(new());
         }
         let known = self.known.get_mut(at).unwrap_or_else(|| spare.insert(new()));
-        if place
-            .filter(|_| at < LAYOUTS_MAX)
-            .and_then(|place| known.add_row(place, &values, schema))
-            .is_some()
+        if at < LAYOUTS_MAX
+            && let Some(place) = place
+            && known.add_row(place, &values, schema).is_some()
         {
             return Ok(None);
         }
@@ -136,10 +135,10 @@ impl KnownNames {
             let has_rows = axes.len() < shape.len() && element_count(&axes).is_some_and(|count| count > 0);
             has_rows.then_some(Column { name, element, axes, raw: Vec::new(), ends: Vec::new() })
         };
-        let columns = (0..layout.feeds.len())
-            .map(column)
-            .collect::<Option<_>>()
-            .filter(|_| self.tables.len() < LAYOUTS_MAX)?;
+        if self.tables.len() >= LAYOUTS_MAX {
+            return None;
+        }
+        let columns = (0..layout.feeds.len()).map(column).collect::<Option<_>>()?;
         let kept_names = Arc::clone(&self.kept_names);
         self.tables.push(MessageTable { places: Vec::new(), columns, kept_names, kept: Default::default() });
         self.tables.last_mut()?.add(place, values, layout)
@@ -156,7 +155,8 @@ impl MessageTable {
         let fits = self.columns.iter_mut().zip(&layout.feeds).all(|(column, feed)| {
             let append = |at: &usize| {
                 let is_allowed = feed.sources.len() == 1 || !values[*at].text().starts_with('[');
-                plain_values::append(&mut column.raw, column.element, values[*at]).filter(|_| is_allowed)
+                let count = plain_values::append(&mut column.raw, column.element, values[*at])?;
+                is_allowed.then_some(count)
             };
             feed.sources.iter().map(append).sum::<Option<usize>>() == element_count(&column.axes)
         });

@@ -261,7 +261,7 @@ impl RowAnswers {
     /// The result of each row, as a request of its own would have it.
     pub(super) fn by_row(self) -> impl Iterator<Item = (usize, MessageResult)> {
         let Self { rows, result, decisions, defaults } = self;
-        let together = result.as_ref().ok().filter(|_| rows.len() > 1);
+        let together = if rows.len() > 1 { result.as_ref().ok() } else { None };
         let together = together.map(|response| ResponseRows::new(response.clone(), rows.len()));
         rows.into_iter().enumerate().map(move |(place, row)| {
             let own = match &together {

@@ -31,7 +31,7 @@ pub async fn run(
             report(StreamReport { messages, dead, per_second, lag, latency_ms, partitions, why }, status);
         };
         let parts = RowParts { part: scorer.row_path.clone(), keep: scorer.options.keep.clone() };
-        let parts = Some(&parts).filter(|_| scorer.values == Values::Json);
+        let parts = (scorer.values == Values::Json).then_some(&parts);
         starling_rows::stream::run(&stream, parts, &mut scorer, &mut report, on_hang)
     };
     let ended = tokio::task::spawn_blocking(run).await;

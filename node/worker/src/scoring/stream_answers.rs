@@ -162,7 +162,10 @@ fn headers(answer: &ModelInferResponse) -> Vec<(&'static str, String)> {
 /// another kind of response, or if some row cannot be written.
 pub(super) fn write_together(table: &MessageTable, answers: &RowAnswers) -> Option<Vec<Outgoing>> {
     let RowAnswers { rows, result, decisions, defaults } = answers;
-    let mut answer = result.as_ref().ok().filter(|_| rows.len() > 1)?.clone();
+    if rows.len() <= 1 {
+        return None;
+    }
+    let mut answer = result.as_ref().ok()?.clone();
     mark_missing_texts(&mut answer);
     let shared = headers(&answer);
     let values = table.write(rows, &table_request::outputs(answer).ok()?).ok()?;

@@ -114,9 +114,12 @@ impl SegmentLane {
 
     /// The sealed segments that may have events at these indexes.
     pub(super) fn overlapping(&self, indexes: &Range<u64>) -> &[SealedSegment] {
+        if indexes.is_empty() {
+            return &[];
+        }
         let start = self.sealed.partition_point(|sealed| sealed.last.index.get() < indexes.start);
         let end = self.sealed.partition_point(|sealed| sealed.name.first_index.get() < indexes.end);
-        self.sealed.get(start..end).filter(|_| !indexes.is_empty()).unwrap_or_default()
+        self.sealed.get(start..end).unwrap_or_default()
     }
 
     pub(super) fn open_bytes(&self) -> u64 {

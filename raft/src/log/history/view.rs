@@ -105,7 +105,8 @@ impl Segments {
     fn get(&self, position: usize) -> Option<SegmentView> {
         match self.sealed.get(position) {
             Some(sealed) => Some(SegmentView::of(sealed)),
-            None => self.open.clone().filter(|_| position == self.sealed.len()),
+            None if position == self.sealed.len() => self.open.clone(),
+            None => None,
         }
     }
 

@@ -9,7 +9,10 @@ use super::{Decided, PlanInput};
 
 /// A rollback is deferred only if it would move traffic from a version that answers to one that cannot.
 pub(super) fn defer(input: &PlanInput<'_>, decided: Decided) -> Decided {
-    let Some(command) = decided.command.as_ref().filter(|_| !input.absent.is_empty()) else { return decided };
+    if input.absent.is_empty() {
+        return decided;
+    }
+    let Some(command) = decided.command.as_ref() else { return decided };
     let Ok(after) = input.state.after_at(&Command::Rollout(command.clone()), input.now) else {
         return decided;
     };

@@ -303,7 +303,9 @@ pub(super) fn decide_bandit(
         let command = RolloutCommand::Publish { step, weights: look.weights.clone() };
         return Decided::doing(command, format!("new weights {why}"));
     }
-    if let Some(weights) = weights_without_learning(input, look).filter(|_| may_publish) {
+    if let Some(weights) = weights_without_learning(input, look)
+        && may_publish
+    {
         let why = "all rewards were taken back".to_owned();
         let what = format!("the weights of the beginning: {why}");
         return Decided::doing(RolloutCommand::Publish { step: input.step(why, Vec::new()), weights }, what);

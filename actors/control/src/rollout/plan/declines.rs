@@ -24,7 +24,7 @@ pub(super) fn are_reported(rollout: &Rollout) -> bool {
 pub(super) fn hold(input: &PlanInput<'_>) -> Option<Decided> {
     let (measures, stable) = (input.measures, input.rollout.stable());
     let counts = |cell: &TrafficCell| (cell.declined, cell.declined + cell.judged());
-    let of_stable = measures.requests.get(&stable).filter(|_| measures.earlier.requests == 0);
+    let of_stable = if measures.earlier.requests == 0 { measures.requests.get(&stable) } else { None };
     let of_stable = counts(of_stable.unwrap_or(&measures.earlier));
     let describe = |version: Ordinal| {
         let live = measures.requests.get(&version).map(|cell| (of_stable, counts(cell)));

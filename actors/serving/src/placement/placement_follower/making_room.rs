@@ -93,7 +93,9 @@ impl PlacementFollower {
         let lack = (budget.is_strict && !work.has_room_for_queue(budget.bytes, needed) || !fits_now)
             .then(|| self.lack_of_room(work, input, &order.key.model, order.id, order.turn))
             .flatten();
-        if let Some(failure) = lack.clone().filter(|_| budget.is_strict) {
+        if let Some(failure) = lack.clone()
+            && budget.is_strict
+        {
             return Admission::Refuse(failure);
         }
         if !fits_now && let Room::After(unloads) = make_room(budget.bytes, needed, &self.held(work, input)) {
@@ -152,8 +154,11 @@ impl PlacementFollower {
     pub(super) fn refuse_oversized_pushes(&self, work: &mut Work, input: &PlacementInput<'_>) {
         for (name, id) in std::mem::take(&mut work.just_loaded) {
             let turn = work.entry(&name, id).map(|entry| entry.turn).filter(|turn| turn.rank == Rank::Pushed);
-            let turn = turn.filter(|_| self.model_memory.is_strict && has_budget(input));
-            if let Some(failure) = turn.and_then(|turn| self.lack_of_room(work, input, &name, id, turn)) {
+            if let Some(turn) = turn
+                && self.model_memory.is_strict
+                && has_budget(input)
+                && let Some(failure) = self.lack_of_room(work, input, &name, id, turn)
+            {
                 self.unload_for_room(work, input, &name, id, Done::Load(Err(failure)));
             }
         }
@@ -215,7 +220,7 @@ impl PlacementFollower {
             // A request notes its use before it looks for the version, but only if the model has an idle time.
             let has_idle_time =
                 input.state.models.get(name.as_str()).is_some_and(|model| model.idle_millis > 0);
-            let last_request = self.usage.last_used(id).filter(|_| has_idle_time);
+            let last_request = if has_idle_time { self.usage.last_used(id) } else { None };
             entry.has_given_way = matches!(done, Done::Displacement);
             self.begin_unload(work, id, entry, done, last_request);
         }

@@ -60,7 +60,10 @@ fn features(
             .filter(|input| !matches!(input.data_type, DataType::Bytes | DataType::Bool));
     }
     let index = nodes.iter().rposition(|node| node.output.iter().any(|output| output == value))?;
-    let node = nodes.get(index).filter(|_| depth < DEPTH_MAX)?;
+    if depth >= DEPTH_MAX {
+        return None;
+    }
+    let node = nodes.get(index)?;
     let mut operands =
         node.input.iter().map(|input| features(&nodes[..index], signature, inputs, input, depth + 1));
     let attribute = |name: &str| node.attribute.iter().find(|attribute| attribute.name == name);

@@ -93,5 +93,6 @@ fn is_number(expr: &Expr) -> bool {
 
 fn expression(sql: &str) -> Option<Expr> {
     let mut parser = Parser::new(&GenericDialect {}).try_with_sql(sql).ok()?;
-    parser.parse_expr().ok().filter(|_| parser.peek_token() == Token::EOF)
+    let expr = parser.parse_expr().ok()?;
+    (parser.peek_token() == Token::EOF).then_some(expr)
 }

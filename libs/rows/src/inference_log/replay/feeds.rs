@@ -102,8 +102,8 @@ impl<'a> Feeds<'a> {
                 own.into_iter().flatten().any(|logged| logged.is_integer() || *logged == DataType::Boolean)
             };
             let has_gaps = input.takes_gaps && !is_dropped && (!input.element.is_float() || was_no_float());
-            let (has_gaps_since, has_default) =
-                (sent.get(name).copied().filter(|_| has_gaps), input.optional && !is_dropped);
+            let has_gaps_since = if has_gaps { sent.get(name).copied() } else { None };
+            let has_default = input.optional && !is_dropped;
             let feed = Feed { input, own: find(name), in_matrices, columns, has_gaps_since, has_default };
             let is_found = feed.own.is_some() || !feed.in_matrices.is_empty() || feed.columns.is_some();
             match &logged.columns[..] {

@@ -85,7 +85,7 @@ impl ModelClasses {
             false => are_indexes(&self.known, count),
         };
         // Without predicted classes nothing confirms the order of names.
-        let guesses = [is_numbered.then(|| indexes(count)), Some(all).filter(|_| !self.known.is_empty())];
+        let guesses = [is_numbered.then(|| indexes(count)), (!self.known.is_empty()).then_some(all)];
         let fits = |guess: &Vec<String>| {
             let mut pairs = self.columns.iter().zip(guess);
             guess.len() == count
@@ -119,7 +119,10 @@ pub(super) fn respelled(labels: &[String], classes: &[String]) -> Vec<String> {
         let same = classes.iter().find(|class| *class == label);
         let same =
             same.or_else(|| lower.iter().position(|class| *class == folded).map(|index| &classes[index]));
-        let same = same.or_else(|| classes.iter().find(is_same_flag).filter(|_| classes.len() <= 2));
+        let same = match same {
+            None if classes.len() <= 2 => classes.iter().find(is_same_flag),
+            same => same,
+        };
         let same =
             same.or_else(|| spelled.iter().find(|(earlier, _)| *earlier == folded).map(|(_, name)| name));
         let name = same.unwrap_or(label).clone();

@@ -410,7 +410,8 @@ impl Join<'_> {
             };
             keys = Some(combined(keys, of_field?));
         }
-        let (mut keys, in_request) = (keys.unwrap_or_default(), in_request.filter(|_| labels.has_rows));
+        let mut keys = keys.unwrap_or_default();
+        let in_request = if labels.has_rows { in_request } else { None };
         let find = |row: &u32| {
             let row = *row as usize;
             let key = keys.get_mut(row)?.as_mut()?;

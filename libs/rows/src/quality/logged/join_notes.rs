@@ -47,8 +47,8 @@ pub(super) fn of(
         ));
     }
     let is_many = |wrong: u64| wrong * WRONG_TIME_AMONG > counts.matched + counts.too_early + counts.too_late;
-    if let Some(fault) =
-        labels.times.as_ref().and_then(TimeReader::likely_fault).filter(|_| is_many(counts.too_early))
+    if let Some(fault) = labels.times.as_ref().and_then(TimeReader::likely_fault)
+        && is_many(counts.too_early)
     {
         notes.push(format!(
             "{} labels are older than all predictions of their key. {fault}",

@@ -78,7 +78,7 @@ impl TimeReader {
         self.has_midnights |= is_midnight && !is_date;
         self.has_other_times |= !is_midnight;
         self.has_times_without_zone |= !has_zone;
-        let zone = self.zone.as_ref().filter(|_| !has_zone);
+        let zone = if has_zone { None } else { self.zone.as_ref() };
         let in_zone = |time| {
             zone.map_or_else(|| Offset::UTC.to_timestamp(time), |zone| zone.to_timestamp(time))
                 .ok()

@@ -140,7 +140,7 @@ impl LabelIndex {
                 wanted.len() - 1
             })
         });
-        let row = used("", "row", false).ok().filter(|_| rules.is_per_request);
+        let row = if rules.is_per_request { used("", "row", false).ok() } else { None };
         let mut labels = Self { has_rows: row.is_some(), ..Self::new(rules) };
         labels.times = time.map(|_| TimeReader::new(table.time_zone.as_deref())).transpose()?;
         labels
@@ -160,7 +160,7 @@ impl LabelIndex {
                 .zip(time)
                 .map(|(reader, time)| reader.read(batch.column(time)))
                 .transpose()?;
-            let rows = batch.columns().last().filter(|_| labels.has_rows);
+            let rows = if labels.has_rows { batch.columns().last() } else { None };
             for (field, keys) in labels.key_fields.iter_mut().zip(keys) {
                 budget.take(keys.get_array_memory_size().min(keys.len() * LABEL_BYTES))?;
                 field.batches.push(Arc::clone(keys));
@@ -271,7 +271,7 @@ impl LabelIndex {
             let Some(value) = *value else { continue };
             let key = match &rows {
                 Some(rows) => {
-                    key.filter(|_| rows.is_valid(index)).map(|key| with_row(key, rows.value(index)))
+                    key.and_then(|key| rows.is_valid(index).then(|| with_row(key, rows.value(index))))
                 }
                 None => key,
             };

@@ -169,7 +169,10 @@ fn add(
     let decisions = cast(decision, &DataType::Utf8)?;
     let decisions = decisions.as_string::<i32>();
     let any_rank = |row: usize| ranks.as_ref().filter(|it| it.is_valid(row)).map(|it| it.value(row));
-    let rank_of = |row: usize| any_rank(row).filter(|_| item_key.iter().any(|keys| keys.is_valid(row)));
+    let rank_of = |row: usize| {
+        let rank = any_rank(row)?;
+        item_key.iter().any(|keys| keys.is_valid(row)).then_some(rank)
+    };
     let id_of = |row: usize| JoinKey::of_text(decisions.value(row).as_bytes(), false).fingerprint();
     let drawn = |row: usize| (measurement.draw_of)(decisions.value(row))?.ordinal;
     let counts = |row: &usize| {
@@ -343,8 +346,8 @@ fn compare<Loader>(
             format!("{failed} requests of {version} count without a gain, because it has not answered them.")
         }));
     }
-    if let Some([of_stable, of_other]) =
-        uneven_coverage.filter(|_| is_randomized).map(|it| it.map(|share| 100.0 * share))
+    if is_randomized
+        && let Some([of_stable, of_other]) = uneven_coverage.map(|it| it.map(|share| 100.0 * share))
     {
         report.is_coverage_uneven = true;
         notes.push(format!("Label coverage differs, so the metrics may be biased: it is {of_stable:.1}% for {stable}, and {of_other:.1}% for {other}."));

@@ -111,9 +111,11 @@ impl QualityMeasurement<'_> {
             }
             None => vec![LogField::column("decision")],
         };
-        let segments =
-            query.segments.iter().filter(|_| pair.is_none()).map(|name| log.find("segments", name));
-        let segments: Vec<LogField> = segments.collect::<Result<_, _>>()?;
+        let segments: Vec<LogField> = if pair.is_none() {
+            query.segments.iter().map(|name| log.find("segments", name)).collect::<Result<_, _>>()?
+        } else {
+            Vec::new()
+        };
         let outputs = match query.ranking {
             Some(_) => ChosenOutputs::default(),
             None => ChosenOutputs::among(&log.fields_of("outputs"), query, self.names)?,

@@ -55,7 +55,7 @@ impl ChosenOutputs {
             let numeric = having(&|_, data_type| element(data_type).is_numeric());
             let split = score.strip_suffix(']').and_then(|score| score.rsplit_once('['));
             let split = split.and_then(|(name, number)| Some((name, number.parse::<usize>().ok()?)));
-            let (name, number) = split.filter(|_| !numeric.contains(score)).unzip();
+            let (name, number) = if numeric.contains(score) { (None, None) } else { split.unzip() };
             if number == Some(0) {
                 return Err(RowsError::Refused(format!(
                     "score: '{score}' does not exist; columns are counted from 1"

@@ -25,7 +25,10 @@ impl OwnClasses {
         predicted: &[String],
         labels: &[String],
     ) -> Option<Self> {
-        let known = query.version_classes.get(version).filter(|_| query.classes.is_empty())?;
+        if !query.classes.is_empty() {
+            return None;
+        }
+        let known = query.version_classes.get(version)?;
         let known = known.iter().find(|it| it.output.eq_ignore_ascii_case(&predictions.score_name))?;
         let classes = Vec::from_iter(known.classes.iter().map(|class| plain(class)));
         let picked = known.picked.as_deref().map(plain);
@@ -57,8 +60,11 @@ impl OwnClasses {
     pub(super) fn model(&self) -> ModelClasses {
         let columns = match &self.picked {
             Some(picked) => {
-                let other =
-                    self.classes.iter().find(|class| *class != picked).filter(|_| !self.is_one_of_many());
+                let other = if self.is_one_of_many() {
+                    None
+                } else {
+                    self.classes.iter().find(|class| *class != picked)
+                };
                 vec![other.cloned(), Some(picked.clone())]
             }
             None => self.classes.iter().cloned().map(Some).collect(),

@@ -160,7 +160,9 @@ impl<'a> QueryReader<'a> {
             && (width > 1 || width == 1 && !predictions.score_contradicts_classes());
         let mut model =
             is_inferred.then(|| ModelClasses::of(predictions, &self.classes, Vec::new()).ok()).flatten();
-        if let Some(model) = model.as_mut().filter(|_| width > 2) {
+        if let Some(model) = model.as_mut()
+            && width > 2
+        {
             model.complete(&respelled(labels, &model.known));
         }
         let mut range = ScoreRange::new(predictions.score_name.clone());
@@ -279,10 +281,13 @@ impl<'a> QueryReader<'a> {
             model.complete(&labels);
         }
         let spelled = |class: &String| respelled(&[plain(class)], &model.known).remove(0);
-        let mut column = self.column.filter(|_| width > 1);
+        let mut column = if width > 1 { self.column } else { None };
         if let Some(class) = &query.score_class {
             let missing = || format!("score: no column of '{name}' is known to be that of '{class}'");
-            column = Some(model.column_of(&spelled(class)).filter(|_| width > 1).ok_or_else(missing)?);
+            if width <= 1 {
+                return Err(missing());
+            }
+            column = Some(model.column_of(&spelled(class)).ok_or_else(missing)?);
         }
         let mut range = ScoreRange::new(name.clone());
         for (scores, _) in predictions.finite() {
@@ -339,7 +344,9 @@ impl<'a> QueryReader<'a> {
         let columns: Option<Vec<String>> = model.columns.iter().cloned().collect();
         let columns = columns.filter(|columns| columns.len() == predictions.width);
         let no_scores = columns.is_none().then(|| version.unnamed_scores());
-        if let Some(reason) = no_scores.as_ref().filter(|_| !version.has_classes) {
+        if let Some(reason) = no_scores.as_ref()
+            && !version.has_classes
+        {
             return Err(reason.clone());
         }
         if labels.iter().all(|label| !model.has(label)) {
@@ -380,9 +387,9 @@ impl<'a> QueryReader<'a> {
             self.query.positive.as_ref().and_then(|wanted| respelled(&[plain(wanted)], &spellings).pop());
         let column = version.column.or_else(|| model.column_of(wanted.as_ref()?));
         let of_column = |column: usize| model.columns.get(column).cloned().flatten();
-        let missing = self.query.missing.as_deref().filter(|_| wanted.is_none());
+        let missing = if wanted.is_none() { self.query.missing.as_deref() } else { None };
         let is_stated = version.is_picked || !self.query.classes.is_empty() || self.query.threshold.is_some();
-        let default = positive_column(of_column(1).as_deref(), missing.filter(|_| !is_stated));
+        let default = positive_column(of_column(1).as_deref(), if is_stated { None } else { missing });
         let column = column.or_else(|| (!has_many).then_some(default));
         // The model's name for the positive class. The labels may have another.
         let own =
@@ -409,7 +416,7 @@ impl<'a> QueryReader<'a> {
         }
         let own_negative = own_negative
             .filter(|negative| wanted.is_none() || (labels.contains(negative) && **negative != positive));
-        let negative = own_negative.cloned().or_else(|| other_label(&positive)).filter(|_| !has_many);
+        let negative = if has_many { None } else { own_negative.cloned().or_else(|| other_label(&positive)) };
         let negative = negative.unwrap_or_else(|| format!("not {positive}"));
         let classes = [negative, positive.clone()];
         let is_foreign = |label: &String| !classes.contains(label);
@@ -445,7 +452,8 @@ impl<'a> QueryReader<'a> {
         }
         let width = predictions.width;
         let has_scores = width > 0 && (width > 2 || !has_many || version.is_picked);
-        let score = column.filter(|_| has_scores).map(|column| match width {
+        let score_column = if has_scores { column } else { None };
+        let score = score_column.map(|column| match width {
             2 if version.column.is_none() && !range.are_probabilities() => Score::Difference(column),
             1 if column == 0 => Score::Complement(f64::from(range.are_probabilities())),
             _ => Score::Column(column.min(width - 1)),

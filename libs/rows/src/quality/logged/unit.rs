@@ -126,7 +126,9 @@ fn sample([by_key, by_bucket]: [&Unit; 2], key: &[LogField], groups: &[RowGroup]
                 return Ok(());
             }
             for (request, bucket) in plain(ids)?.into_iter().zip(by_bucket.of_rows(ids, batch.rows)?) {
-                seen.requests.extend(request.filter(|_| bucket.is_some()));
+                if bucket.is_some() {
+                    seen.requests.extend(request);
+                }
                 seen.buckets.extend(bucket);
             }
             let mut keys = None;

@@ -89,7 +89,7 @@ impl TypeChoice {
             if let Some(to) = known.filter(|to| !stays_text && follows(&existing, &column, to)) {
                 let is_certain = always_converts(column.data_type, to) || column.has_cells && to.is_string();
                 let chosen = if is_folder && !is_certain { &mut unverified } else { &mut types };
-                let declared = declared.filter(|_| !is_partition);
+                let declared = if is_partition { None } else { declared };
                 chosen
                     .conversions
                     .insert(name.clone(), Conversion { declared, to: to.clone(), is_partition });

@@ -149,8 +149,11 @@ impl OutputTypes {
         cells: &ArrayRef,
         guessed: &DataType,
     ) -> Result<Option<Converted>, RowsError> {
+        if !self.reparses {
+            return Ok(None);
+        }
         let agrees = |to: &&DataType| *to == guessed || to.is_integer() && guessed.is_integer();
-        let to = self.existing.get(name).filter(|_| self.reparses).filter(agrees);
+        let to = self.existing.get(name).filter(agrees);
         to.map(|to| convert(cells, guessed).map_err(|Lossy| self.too_narrow(name, to))).transpose()
     }
 

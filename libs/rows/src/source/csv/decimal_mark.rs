@@ -63,7 +63,7 @@ impl MarkEvidence {
         file_marks: &BTreeSet<DecimalMark>,
         delimiter: Option<u8>,
     ) -> NumberFormat {
-        let stated = stated.filter(|_| (self.points > 0) == (self.commas > 0));
+        let stated = if (self.points > 0) == (self.commas > 0) { stated } else { None };
         if let Some(mark) = stated.or_else(|| self.proven()) {
             return NumberFormat::Known(mark);
         }
@@ -77,7 +77,7 @@ impl MarkEvidence {
         };
         let is_doubtful =
             assumed == written && self.has_bare_numbers && !(is_plain_csv && assumed == Some(Point));
-        NumberFormat::Assumed(assumed.filter(|_| !is_doubtful))
+        NumberFormat::Assumed(if is_doubtful { None } else { assumed })
     }
 }
 
@@ -88,7 +88,7 @@ pub(super) fn file_marks(columns: &[MarkEvidence]) -> BTreeSet<DecimalMark> {
 
 /// Returns the mark on which all agree.
 pub(in crate::source) fn only(marks: &BTreeSet<DecimalMark>) -> Option<DecimalMark> {
-    marks.first().copied().filter(|_| marks.len() == 1)
+    if marks.len() == 1 { marks.first().copied() } else { None }
 }
 
 #[cfg(test)]

@@ -72,13 +72,16 @@ impl CsvDialect {
             let format = evidence.format(form.decimal, &marks, delimiter);
             // In a file with commas between values, `4,5` may be a list. SQL gets it as text.
             let may_be_list = delimiter == Some(b',') && form.decimal.is_none();
-            let ambiguous = evidence.ambiguous.filter(|_| matches!(format, NumberFormat::Assumed(_)));
+            let ambiguous =
+                if matches!(format, NumberFormat::Assumed(_)) { evidence.ambiguous } else { None };
             let column = column(name, first, further, format, ambiguous, may_be_list);
             notes.extend(assumption(&column, delimiter));
             columns.push(column);
         }
         // Row names are no feature, even if they are numbers.
-        if let Some(column) = columns.first_mut().filter(|_| preamble.has_row_names) {
+        if let Some(column) = columns.first_mut()
+            && preamble.has_row_names
+        {
             (column.kind, column.traits) = (ColumnType::Text, Traits::default());
         }
         let (delimiter, style, records_before_rows) = (layout.delimiter, layout.style, preamble.first_row);
@@ -170,8 +173,8 @@ fn column(
         kind = ColumnType::Text;
     }
     let odd_value = (kind == ColumnType::Text).then(|| odd_value(present(), reading)).flatten();
-    let ambiguous = ambiguous.filter(|_| kind != ColumnType::Text || odd_value.is_some());
-    let unclear_value = ambiguous.clone().filter(|_| is_undecided);
+    let ambiguous = if kind != ColumnType::Text || odd_value.is_some() { ambiguous } else { None };
+    let unclear_value = if is_undecided { ambiguous.clone() } else { None };
     let traits = Traits { odd_value, unclear_value, ..Traits::default() };
     CsvColumn { name, kind, format, ambiguous, has_values: present().next().is_some(), traits }
 }

@@ -99,7 +99,10 @@ impl Cell<'_> {
 
     /// Estimates how often the column has this number.
     fn frequency(&self) -> f64 {
-        let Some(own) = self.number.filter(|_| self.is_above_numbers()) else { return 0.0 };
+        let Some(own) = self.number else { return 0.0 };
+        if !self.is_above_numbers() {
+            return 0.0;
+        }
         let series: Vec<f64> = std::iter::once(own).chain(self.numbers.iter().copied()).collect();
         if series.len() > 2 && even_step(&series).is_some() {
             return 1.0;

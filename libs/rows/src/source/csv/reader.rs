@@ -138,7 +138,9 @@ impl RowReader for CsvReader<'_> {
             numbers.push(line.cast_signed());
             total = is_total(values.iter()).then(|| (line, self.by_name(values)));
         }
-        if let Some((line, values)) = total.filter(|_| self.block.is_last) {
+        if let Some((line, values)) = total
+            && self.block.is_last
+        {
             numbers.pop();
             reject(line, "it sums up the rows above, and is none of them".to_owned(), values)?;
         }

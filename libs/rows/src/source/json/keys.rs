@@ -43,11 +43,10 @@ impl KeyPaths {
                     let Some(length) = string_length(&line[place..]) else { return };
                     let key = &line[place..place + length];
                     place += length + 1;
-                    let Some(parent) =
-                        self.open.last().filter(|_| line[place..].trim_ascii_start().starts_with(b":"))
-                    else {
+                    let Some(parent) = self.open.last() else { continue };
+                    if !line[place..].trim_ascii_start().starts_with(b":") {
                         continue;
-                    };
+                    }
                     self.path.truncate(*parent);
                     self.path.push(SEPARATOR);
                     self.path.extend_from_slice(key);

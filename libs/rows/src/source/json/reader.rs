@@ -150,7 +150,9 @@ impl<'a> NdjsonReader<'a> {
     pub(in crate::source) fn with_absent_cells(self, cells: &'a AbsentCells) -> Self {
         let cell =
             |column: &&'a TextColumn| Some((column.name.as_str(), cells.0.get(&column.name)?.as_str()));
-        Self { absent_cells: self.wanted.iter().map(cell).filter(|_| !cells.0.is_empty()).collect(), ..self }
+        let absent_cells =
+            if cells.0.is_empty() { Vec::new() } else { self.wanted.iter().map(cell).collect() };
+        Self { absent_cells, ..self }
     }
 
     fn raw_rows<'l>(

@@ -72,7 +72,7 @@ impl TextColumn {
         let texts = [&*self, &other].into_iter().filter(|one| one.kind == ColumnType::Text);
         let is_certain = self.kind == other.kind && texts.clone().any(|one| one.traits.odd_value.is_none());
         let odd = texts.map(|one| one.traits.odd_value.clone().unwrap_or_else(|| "text".to_owned())).next();
-        self.traits.odd_value = odd.filter(|_| kind == ColumnType::Text && !is_certain);
+        self.traits.odd_value = if kind == ColumnType::Text && !is_certain { odd } else { None };
         self.traits.unclear_value = self.traits.unclear_value.take().or(other.traits.unclear_value);
         self.traits.has_open_order |= other.traits.has_open_order;
         self.kind = kind;
@@ -99,7 +99,7 @@ impl TextColumns {
                 match places.remove(&column.name) {
                     Some(place) => columns[place].join(column),
                     None => {
-                        column.traits.absent_in = names.first().filter(|_| number > 0).cloned();
+                        column.traits.absent_in = if number > 0 { names.first().cloned() } else { None };
                         columns.push(column);
                     }
                 }

@@ -221,7 +221,9 @@ impl Column {
             let fraction: String = (0..digits).map(|_| random.below(10).to_string()).collect();
             let mut grouped = String::new();
             for (place, digit) in whole.chars().enumerate() {
-                grouped.extend(separator.filter(|_| place > 0 && (whole.len() - place).is_multiple_of(3)));
+                if place > 0 && (whole.len() - place).is_multiple_of(3) {
+                    grouped.extend(separator);
+                }
                 grouped.push(digit);
             }
             let number = |whole: &str, mark: char| match digits {
@@ -251,7 +253,8 @@ impl Column {
     }
 
     fn proven_mark(&self) -> Option<char> {
-        self.mark.filter(|_| self.marked().next().is_some() && !self.is_ambiguous())
+        let mark = self.mark?;
+        (self.marked().next().is_some() && !self.is_ambiguous()).then_some(mark)
     }
 
     fn is_whole(&self) -> bool {

@@ -255,7 +255,9 @@ fn look_at(
             let columns = columns.map_err(|reason| RowsError::rejected(name, reason))?;
             let is_alone = text.whole && text.sample.trim_ascii().iter().all(|byte| *byte != b'\n');
             let table = columns.iter().find(|column| is_table(column));
-            if let Some(TextColumn { name: inner, .. }) = table.filter(|_| is_alone) {
+            if let Some(TextColumn { name: inner, .. }) = table
+                && is_alone
+            {
                 notes.push(format!(
                     "{name} is one JSON object, and so one row; if its table is the list '{inner}', write that alone: jq '.{inner}'"
                 ));
@@ -337,8 +339,10 @@ impl TableProvider for TextTable {
         let picked = projection.cloned().unwrap_or_else(all);
         for place in &picked {
             let (field, source) = (self.schema.field(*place), self.inner.sources[*place]);
-            let unclear_value = Traits::of(field).unclear_value.filter(|_| field.data_type().is_numeric());
-            if let (ColumnSource::Typed(_), Some(value)) = (source, unclear_value) {
+            let unclear_value = Traits::of(field).unclear_value;
+            if let (ColumnSource::Typed(_), Some(value)) = (source, unclear_value)
+                && field.data_type().is_numeric()
+            {
                 return Err(unclear(field, &value).into());
             }
         }
@@ -553,7 +557,9 @@ impl Scan {
                     || self.picked.contains(&ColumnSource::NumberCells(place))
                     || (is_typed && self.picked.contains(&ColumnSource::Typed(place)))
             };
-            if let Some(value) = column.ambiguous.as_ref().filter(|_| format.mark().is_none() && is_parsed())
+            if let Some(value) = column.ambiguous.as_ref()
+                && format.mark().is_none()
+                && is_parsed()
             {
                 return Err(RowsError::file(name, question(&column.name, value)));
             }

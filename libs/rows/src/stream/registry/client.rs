@@ -155,13 +155,15 @@ impl Registry for RegistryClient {
     fn schema(&self, id: &SchemaId) -> Result<Schema, RegistryError> {
         let number = id.to_string();
         let path = ["schemas", if matches!(id, SchemaId::Number(_)) { "ids" } else { "guids" }, &number];
-        let found = match self.input_subject.as_deref().filter(|_| matches!(id, SchemaId::Number(_))) {
-            Some(subject) => match self.call(&path, &[("subject", subject)], None) {
-                // The producer may name its subjects differently.
-                Err(RegistryError::Missing(_)) => self.call(&path, &[], None),
-                found => found,
-            },
-            None => self.call(&path, &[], None),
+        let found = match self.input_subject.as_deref() {
+            Some(subject) if matches!(id, SchemaId::Number(_)) => {
+                match self.call(&path, &[("subject", subject)], None) {
+                    // The producer may name its subjects differently.
+                    Err(RegistryError::Missing(_)) => self.call(&path, &[], None),
+                    found => found,
+                }
+            }
+            _ => self.call(&path, &[], None),
         };
         let SchemaResponse { subject, schema, kind, references, .. } = found?;
         // References are relative to the context of the schema, which precedes its subject as in `:.staging:`.
@@ -174,7 +176,9 @@ impl Registry for RegistryClient {
             {
                 continue;
             }
-            if let Some((context, _)) = context.filter(|_| !next.subject.starts_with(":.")) {
+            if let Some((context, _)) = context
+                && !next.subject.starts_with(":.")
+            {
                 next.subject = format!(":.{context}:{}", next.subject);
             }
             let version = next.version.to_string();

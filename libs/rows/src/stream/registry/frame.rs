@@ -90,8 +90,9 @@ pub(in crate::stream) fn with_id_in_value(message: &OwnedMessage) -> Cow<'_, Own
 
 /// The message without the header that names the schema of its value.
 pub(in crate::stream) fn without_id_in_headers(message: &OwnedMessage) -> Cow<'_, OwnedMessage> {
-    let Some(headers) = message.headers().filter(|_| id_in_headers(message).is_some()) else {
-        return Cow::Borrowed(message);
+    let headers = match message.headers() {
+        Some(headers) if id_in_headers(message).is_some() => headers,
+        _ => return Cow::Borrowed(message),
     };
     let others = headers.iter().filter(|header| header.key != HEADER);
     let others = others.fold(OwnedHeaders::new(), |others, header| others.insert(header));

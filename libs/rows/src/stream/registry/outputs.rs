@@ -78,7 +78,8 @@ pub(super) fn output_fields(
                 (rank, data_type) = (rank + 1, item.data_type());
             }
             // The columns of classes have names of their own, and are never lists.
-            let declared_rank = outputs.ranks.0.get(&tensor.name).filter(|_| *column.name() == tensor.name);
+            let declared_rank =
+                if *column.name() == tensor.name { outputs.ranks.0.get(&tensor.name) } else { None };
             let declared_name = free_name(column.name(), |name| {
                 let mut kept = declared.iter().chain(present);
                 kept.any(|kept| kept == name) || fields.iter().any(|field| field.declared.0 == name)

@@ -139,7 +139,9 @@ impl Findings {
                 (of_columns(old.classes, reference.output), of_columns(new.classes, reference.output));
             match (reference.element, reference.column(after)) {
                 (Some(Element::Position(_)), Ok(Some(column))) => {
-                    if let Some(class) = before.get(column).filter(|_| has_moved(before, after, column)) {
+                    if let Some(class) = before.get(column)
+                        && has_moved(before, after, column)
+                    {
                         let (name, label) = (by_class(reference.output, class), new.label);
                         self.wrong.push(format!(
                             "{setting} is {written}, and {label} has the class '{class}' in another column; set it to {name}"
@@ -236,8 +238,9 @@ impl Findings {
 
 /// Whether `after` has the class of this column in another one. Mere numbers say nothing.
 fn has_moved(before: &[String], after: &[String], column: usize) -> bool {
-    let found = position_of(after, &before[column]).filter(|_| !are_numbered(before) && !are_numbered(after));
-    found.is_some_and(|found| found != column)
+    position_of(after, &before[column]).is_some_and(|found| found != column)
+        && !are_numbered(before)
+        && !are_numbered(after)
 }
 
 #[cfg(test)]

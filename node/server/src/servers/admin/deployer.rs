@@ -278,7 +278,9 @@ fn pack(fetched: &Path, scratch: &Path, options: Option<&LiveOptions>) -> Result
     let mut contents =
         (!is_tar).then(|| Contents::of(&path, &[])).transpose().map_err(StepError::permanent)?;
     let has_additions = written == Some(true);
-    if let Some(contents) = contents.as_mut().filter(|_| has_additions) {
+    if let Some(contents) = contents.as_mut()
+        && has_additions
+    {
         contents.add(OPTIONS_FILE, &options_folder.join(OPTIONS_FILE));
     }
     let contents = contents.filter(|contents| contents.single_file() != Some(path.as_path()));

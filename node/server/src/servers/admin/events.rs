@@ -118,7 +118,10 @@ async fn send_newest(
     let oldest = LogIndex::new(request.from_index);
     let (mut found, mut next) = (Vec::new(), Some(LogIndex::new(first)));
     let (mut told, mut failure) = (Vec::new(), None);
-    while let Some(before) = next.filter(|_| found.len() < limit && began.elapsed() < timeout) {
+    while let Some(before) = next
+        && found.len() < limit
+        && began.elapsed() < timeout
+    {
         let (state, request, models) = (Arc::clone(&state), request.clone(), models.clone());
         let is_wanted = move |record: &HistoryRecord| {
             let is_visible = || {
@@ -154,12 +157,12 @@ async fn send_newest(
             return Ok(());
         }
     }
-    match (failure, next.filter(|_| found.len() < limit)) {
+    match (failure, next) {
         (Some(status), _) => Err(status),
-        (None, Some(before)) => Err(Status::deadline_exceeded(format!(
+        (None, Some(before)) if found.len() < limit => Err(Status::deadline_exceeded(format!(
             "{timeout:?} were enough to search back to log index {before}; ask for those before it"
         ))),
-        (None, None) => Ok(()),
+        (None, _) => Ok(()),
     }
 }
 
@@ -218,7 +221,10 @@ impl Routes {
             changed.filter_map(|event| model_of(event, state)).map(str::to_owned).collect();
         let (mut routes, mut next) = (Self::default(), found.last().map(|oldest| oldest.log_index));
         for _ in 0..FILES_BEFORE_MAX {
-            let Some(before) = next.filter(|_| !missing.is_empty()) else { break };
+            if missing.is_empty() {
+                break;
+            }
+            let Some(before) = next else { break };
             let (past, models) = (Arc::clone(state), missing.clone());
             let is_wanted = move |record: &HistoryRecord| {
                 new_weights(&record.event).is_some()

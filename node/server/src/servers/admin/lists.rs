@@ -101,10 +101,10 @@ pub(super) async fn models(
 }
 
 fn declared_route(state: &State, model: &Model) -> Option<DeclaredRoute> {
-    let route = state
-        .routes
-        .get(model.name.as_str())
-        .filter(|_| state.cluster.feature_level >= DECLARED_ROUTES_SINCE)?;
+    if state.cluster.feature_level < DECLARED_ROUTES_SINCE {
+        return None;
+    }
+    let route = state.routes.get(model.name.as_str())?;
     let weights = route.declared.iter().flat_map(|declared| &declared.weights);
     Some(DeclaredRoute {
         weights: weights

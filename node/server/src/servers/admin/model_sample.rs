@@ -39,7 +39,10 @@ async fn from_holder(
     timeout: Duration,
 ) -> Result<ModelSampleResponse, Status> {
     let here = own(running, request);
-    let Some(holder) = holder(running, request).filter(|_| here.is_err()) else { return here };
+    if here.is_ok() {
+        return here;
+    }
+    let Some(holder) = holder(running, request) else { return here };
     let ask = |mut other: OtherNode| {
         let request = request.clone();
         async move { other.model_sample(request).await }
@@ -56,7 +59,10 @@ pub(super) async fn categories(
     let running = node.running()?;
     models.check(&request.model)?;
     let here = own_categories(running, &request);
-    let Some(holder) = holder(running, &request).filter(|_| here.is_err()) else { return here };
+    if here.is_ok() {
+        return here;
+    }
+    let Some(holder) = holder(running, &request) else { return here };
     let ask = |mut other: OtherNode| {
         let request = request.clone();
         async move { other.model_categories(request).await }
@@ -93,7 +99,7 @@ fn of_loaded<T>(
     let ModelSampleRequest { model: name, ordinal } = request;
     let state = running.consensus.applied().state;
     let found = lists::selected(&state, name, &ModelPatterns::default())?;
-    let model = found.first().filter(|_| !name.is_empty());
+    let model = if name.is_empty() { None } else { found.first() };
     let model = model.ok_or_else(|| Status::invalid_argument("a model name is required"))?;
     read(model.id, Ordinal::new(*ordinal)).ok_or_else(|| {
         Status::failed_precondition(format!("version {ordinal} of model '{name}' is not loaded"))

@@ -45,7 +45,8 @@ impl<'a> CallerChanges<'a> {
         // The callers of the stable version may be those of another service, or of none.
         let service =
             |version: &Version| schema.contract(version.ordinal).map(|contract| &contract.signature.inputs);
-        let adapter = schema.adapter(version.ordinal).filter(|_| service(version) == service(stable));
+        let adapter =
+            if service(version) == service(stable) { schema.adapter(version.ordinal) } else { None };
         let is_stable_bound = schema.adapter(stable.ordinal).is_some_and(|adapter| adapter.binding.is_some());
         let is_respelled = |name: &String| {
             earlier_spelling(&stable.signature, &version.signature, name)
@@ -130,8 +131,10 @@ pub(super) async fn check_rollout(
     command: &Command,
     timeout: Duration,
 ) -> Result<(), Status> {
-    let Some(plan) = Plan::of(state, command).filter(|_| state.cluster.feature_level >= NEW_INPUTS_SINCE)
-    else {
+    if state.cluster.feature_level < NEW_INPUTS_SINCE {
+        return Ok(());
+    }
+    let Some(plan) = Plan::of(state, command) else {
         return Ok(());
     };
     let name = plan.name;
@@ -208,12 +211,13 @@ impl<'a> Plan<'a> {
             let unnamed = sent.iter().filter(|name| !self.new_inputs.contains(name));
             let unnamed: Vec<String> = unnamed.map(|name| format!("'{name}'")).collect();
             if !unnamed.is_empty() {
-                let advice = match self.is_start {
-                    true => format!("have the callers send them, and add `newInputs: [{}]`", listed(sent)),
-                    false => "such a version needs a new rollout that names them".to_owned(),
+                let advice = if self.is_start {
+                    change.advice_for_service("newInputs").unwrap_or_else(|| {
+                        format!("have the callers send them, and add `newInputs: [{}]`", listed(sent))
+                    })
+                } else {
+                    "such a version needs a new rollout that names them".to_owned()
                 };
-                let advice =
-                    change.advice_for_service("newInputs").filter(|_| self.is_start).unwrap_or(advice);
                 return Err(format!(
                     "version '{}' needs inputs that '{stable}' does not, and the rollout does not name {}; {advice}",
                     version.label,
@@ -245,7 +249,10 @@ pub(super) async fn check_deletion(
     let Command::Model(ModelCommand::DeleteVersion { model, version }) = command else { return Ok(()) };
     caller.models.check(model.as_str())?;
     let state = running.consensus.applied().state;
-    let model = state.models.get(model.as_str()).filter(|_| state.cluster.feature_level >= NEW_INPUTS_SINCE);
+    if state.cluster.feature_level < NEW_INPUTS_SINCE {
+        return Ok(());
+    }
+    let model = state.models.get(model.as_str());
     let Some((model, version)) = model.and_then(|model| Some((model, model.version(version)?))) else {
         return Ok(());
     };

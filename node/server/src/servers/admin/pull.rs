@@ -63,10 +63,8 @@ pub(super) fn stream(
 }
 
 fn version(state: &State, model: &str, version: &str) -> Result<Arc<Version>, Status> {
-    let model = lists::selected(state, model, &ModelPatterns::default())?
-        .into_iter()
-        .next()
-        .filter(|_| !model.is_empty());
+    let found = lists::selected(state, model, &ModelPatterns::default())?;
+    let model = if model.is_empty() { None } else { found.into_iter().next() };
     let model = model.ok_or_else(|| Status::invalid_argument("a model must be named"))?;
     if version.is_empty() {
         return state

@@ -153,7 +153,10 @@ async fn keep_classes(
     pushed: &PushVersionResponse,
     classes: Vec<OutputClasses>,
 ) {
-    let Some(model) = pushed.model.parse().ok().filter(|_| !classes.is_empty()) else { return };
+    if classes.is_empty() {
+        return;
+    }
+    let Ok(model) = pushed.model.parse() else { return };
     let command =
         Command::Model(ModelCommand::SetClasses { model, ordinal: Ordinal::new(pushed.ordinal), classes });
     let request_id = RequestId::new(Uuid::now_v7());

@@ -47,8 +47,11 @@ pub(super) fn found(
                 )));
             }
         };
-        let id = id.filter(|_| thing.parse().is_ok_and(|object| Scope { state, models }.shows(&object)));
-        found.extend(id.map(|id| (thing.clone(), id)));
+        if let Some(id) = id
+            && thing.parse().is_ok_and(|object| Scope { state, models }.shows(&object))
+        {
+            found.push((thing.clone(), id));
+        }
     }
     Ok(found)
 }

@@ -73,7 +73,10 @@ pub(super) fn check_stream(state: &State, document: &str) -> Result<(), Status> 
 
 /// `None` unless `files` are those of a remote version, so that no other process gets the node's secret.
 pub(super) fn access(node: &Node, model: &str, files: &Path) -> Option<RemoteAccess> {
-    let (server, secret_file) = node.own_address.get().filter(|_| files.join(REMOTE_FILE).is_file())?.clone();
+    if !files.join(REMOTE_FILE).is_file() {
+        return None;
+    }
+    let (server, secret_file) = node.own_address.get()?.clone();
     Some(RemoteAccess { model: model.to_owned(), server, secret_file })
 }
 

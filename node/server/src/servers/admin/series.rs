@@ -87,7 +87,10 @@ pub(super) async fn series(
         }
         Some(About::Model(name)) => {
             let found = lists::selected(&state, &name, &models)?;
-            let model = found.first().filter(|_| !name.is_empty()).ok_or_else(nothing_named)?;
+            if name.is_empty() {
+                return Err(nothing_named());
+            }
+            let model = found.first().ok_or_else(nothing_named)?;
             let wanted = PiecesRequest { model_id: model.id, ..wanted };
             let (nodes, missing) = reports.fetch_history(members, wanted, timeout).await;
             let label = |ordinal: Ordinal| Some(model.versions.get(&ordinal)?.label.to_string());

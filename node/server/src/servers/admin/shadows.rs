@@ -72,7 +72,7 @@ pub(super) fn own(
 
 /// Returns the rollout with this name, unless a model has it too.
 fn rollout_named<'a>(state: &'a State, name: &str) -> Option<&'a Arc<Rollout>> {
-    state.rollouts.get(name).filter(|_| state.models.get(name).is_none())
+    if state.models.get(name).is_none() { state.rollouts.get(name) } else { None }
 }
 
 fn limit(request: &ShadowExamplesRequest) -> usize {

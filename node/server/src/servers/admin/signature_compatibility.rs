@@ -48,8 +48,8 @@ pub(super) async fn check(
             if !force && to.len() > 1 {
                 require_alike(&to, level)?;
                 // Until now, only the inputs that the versions share were compared.
-                if let Some((route, live)) =
-                    route.zip(live).filter(|_| state.cluster.feature_level >= NEW_INPUTS_SINCE)
+                if let Some((route, live)) = route.zip(live)
+                    && state.cluster.feature_level >= NEW_INPUTS_SINCE
                 {
                     require_ready_callers(running, &state, (known, &**route, live), &to, timeout).await?;
                 }
@@ -166,7 +166,10 @@ pub(super) fn with_rollout_warning(
     let notice = joined(joined(joined(notice, other_types), other_order), undone_before(state, spec));
     let notice = joined(notice, cutover_warnings(running, state, spec));
     let splits = !matches!(spec.strategy, Strategy::BlueGreen { .. } | Strategy::Shadow { .. });
-    let Some(model) = state.models.get(spec.model.as_str()).filter(|_| splits) else { return notice };
+    if !splits {
+        return notice;
+    }
+    let Some(model) = state.models.get(spec.model.as_str()) else { return notice };
     let arms = spec.arms().iter().map(|arm| &arm.version);
     let named = spec.candidate().into_iter().flat_map(|candidate| [&spec.from, candidate]).chain(arms);
     joined(notice, embedding_mix::warning(named.filter_map(|named| Some(&**model.version(named)?))))

@@ -106,7 +106,8 @@ pub(super) fn versions_to_check<'a>(
         Command::Rollout(RolloutCommand::Start { name, spec, again }) => {
             let model = state.models.get(spec.model.as_str())?;
             // The outputs of a shadow reach no topic.
-            let candidate = spec.candidate().filter(|_| !matches!(spec.strategy, Strategy::Shadow { .. }));
+            let candidate =
+                if matches!(spec.strategy, Strategy::Shadow { .. }) { None } else { spec.candidate() };
             let named: Vec<_> =
                 candidate.into_iter().chain(spec.arms().iter().map(|arm| &arm.version)).collect();
             // Applying a manifest again must not depend on the registry.

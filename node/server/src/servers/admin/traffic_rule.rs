@@ -52,9 +52,9 @@ pub(super) async fn propose(
     // The guards keep the versions loaded until the command is committed.
     let (mut guards, mut tried) = (Vec::new(), BTreeSet::new());
     loop {
+        let change = if write.allows_unavailable { None } else { change_by(&state, &write.command) };
         // The log gives the reason for a command that it rejects.
-        let Some((model, change)) = change_by(&state, &write.command).filter(|_| !write.allows_unavailable)
-        else {
+        let Some((model, change)) = change else {
             return submit(node, caller, write).await;
         };
         caller.models.check(model.name.as_str())?;

@@ -52,7 +52,7 @@ impl<B> CallBody<B> {
         if let Some(long) = &long {
             head.extensions.insert(long.clone());
         }
-        let running = node.running().ok().filter(|_| is_counted);
+        let running = if is_counted { node.running().ok() } else { None };
         Self {
             body,
             takes_stream,

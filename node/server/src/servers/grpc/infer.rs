@@ -83,7 +83,9 @@ async fn predict(
         inference.predict(request, &context).await?;
     let mut answer = Response::new(ResponseBody::Nothing);
     answer.headers_mut().insert(header::CONTENT_TYPE, CONTENT_TYPE);
-    if let Some(decided) = decided.as_ref().filter(|_| as_metadata) {
+    if let Some(decided) = decided.as_ref()
+        && as_metadata
+    {
         let list = decided.list();
         starling_headers::response_headers(
             list.iter().map(|(name, choice)| (*name, choice)),

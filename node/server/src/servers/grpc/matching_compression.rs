@@ -46,9 +46,8 @@ pub(super) fn is_compressed(headers: &HeaderMap) -> bool {
 
 /// Removes all accepted encodings except that of the request.
 fn accept_what_was_sent(headers: &mut HeaderMap) {
-    let sent = headers.get(ENCODING).filter(|_| is_compressed(headers)).cloned();
-    match sent {
-        Some(sent) if accepts(headers, &sent) => headers.insert(ACCEPTED, sent),
+    match headers.get(ENCODING).cloned() {
+        Some(sent) if is_compressed(headers) && accepts(headers, &sent) => headers.insert(ACCEPTED, sent),
         _ => headers.remove(ACCEPTED),
     };
 }

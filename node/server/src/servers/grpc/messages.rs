@@ -65,9 +65,11 @@ impl MessagesService {
 
     async fn infer_rows(&self, request: Request<InferRowsRequest>) -> Result<Response<RowsStream>, Status> {
         let (metadata, extensions, InferRowsRequest { request, keys }) = request.into_parts();
-        let rows = request
-            .filter(|_| keys.len() <= CALL_REQUESTS_MAX)
-            .and_then(|it| RequestRows::new(it, keys.len()));
+        let rows = if keys.len() <= CALL_REQUESTS_MAX {
+            request.and_then(|it| RequestRows::new(it, keys.len()))
+        } else {
+            None
+        };
         let rows = rows.ok_or_else(|| {
             Status::invalid_argument(format!(
                 "each input needs raw contents with one row for each key, and a call may have at most {CALL_REQUESTS_MAX} keys"

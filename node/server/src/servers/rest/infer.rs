@@ -63,8 +63,9 @@ where
         let answer = predict(node, target, caller, &head, body).await;
         return Ok(finish(answer, caller, &head.headers).await);
     }
-    let Some(path) = RowsPath::parse(request.uri().path()).filter(|_| needs_no_router(&request)) else {
-        return Err(Box::new(request.map(Body::new)));
+    let path = match RowsPath::parse(request.uri().path()) {
+        Some(path) if needs_no_router(&request) => path,
+        _ => return Err(Box::new(request.map(Body::new))),
     };
     let (head, body) = request.into_parts();
     let answer = rows::predict(node, path, caller, &head, body).await;
@@ -255,7 +256,7 @@ fn takes_long<B: HttpBody>(request: &Request<B>, limit_bytes: u64) -> bool {
     let json_bytes = headers.get(JSON_BYTES).and_then(|bytes| bytes.to_str().ok()?.parse().ok());
     let json_bytes = json_bytes.or_else(|| is_image(headers).then_some(0));
     // Below /v1, the whole body may be JSON whatever the headers say.
-    let json_bytes = json_bytes.filter(|_| !request.uri().path().starts_with("/v1/"));
+    let json_bytes = if request.uri().path().starts_with("/v1/") { None } else { json_bytes };
     let body_bytes = request.body().size_hint().exact();
     let is_read = body_bytes.is_none_or(|bytes| bytes <= limit_bytes);
     let is_large = json_bytes.or(body_bytes).is_none_or(|bytes| bytes > JSON_BYTES_MAX as u64);
@@ -265,7 +266,7 @@ fn takes_long<B: HttpBody>(request: &Request<B>, limit_bytes: u64) -> bool {
 
 /// Returns the model and version if this is a prediction that needs no router.
 fn plain_prediction<B>(request: &Request<B>) -> Option<ModelPath> {
-    ModelPath::of_prediction(request.uri().path()).filter(|_| needs_no_router(request))
+    if needs_no_router(request) { ModelPath::of_prediction(request.uri().path()) } else { None }
 }
 
 fn needs_no_router<B>(request: &Request<B>) -> bool {

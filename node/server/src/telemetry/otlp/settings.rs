@@ -159,7 +159,7 @@ impl OtlpSettings {
             }
         });
         let settings = Self {
-            traces: traces.filter(|_| !sampler.takes_nothing()),
+            traces: if sampler.takes_nothing() { None } else { traces },
             metrics,
             logs,
             sampler,

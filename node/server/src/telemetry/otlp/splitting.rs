@@ -13,9 +13,9 @@ pub(super) fn split<T: Message>(items: Vec<T>) -> Vec<Vec<T>> {
     for item in items {
         let size = item.encoded_len();
         bytes += size;
-        match groups.last_mut().filter(|_| bytes <= ITEM_BYTES_MAX) {
-            Some(group) => group.push(item),
-            None => {
+        match groups.last_mut() {
+            Some(group) if bytes <= ITEM_BYTES_MAX => group.push(item),
+            _ => {
                 groups.push(vec![item]);
                 bytes = size;
             }

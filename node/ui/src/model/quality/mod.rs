@@ -306,10 +306,12 @@ fn by_version(versions: &[QualityGroup], metrics: &[(&str, &str)]) -> Markup {
                             @for group in versions { td { (count(group.measured)) } }
                         }
                     }
-                    @for class in classes.iter().filter(|_| classes.len() <= COVERED_CLASSES_MAX) {
-                        tr {
-                            th.long scope="row" { "Label coverage where " (class) " is predicted" }
-                            @for group in versions { td { (class_coverage(group, class)) } }
+                    @if classes.len() <= COVERED_CLASSES_MAX {
+                        @for class in &classes {
+                            tr {
+                                th.long scope="row" { "Label coverage where " (class) " is predicted" }
+                                @for group in versions { td { (class_coverage(group, class)) } }
+                            }
                         }
                     }
                 }

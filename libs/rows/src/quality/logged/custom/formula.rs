@@ -79,7 +79,7 @@ impl Formula {
     pub(super) fn spell<'a>(&'a self, class: &'a str, classes: &[String]) -> &'a str {
         let is_exact = self.strings.iter().any(|text| text == class);
         let similar = self.strings.iter().find(|text| are_same(text, class) && !classes.contains(text));
-        similar.filter(|_| !is_exact).map_or(class, String::as_str)
+        if is_exact { class } else { similar.map_or(class, String::as_str) }
     }
 
     pub(super) fn term(&self, row: &impl Fn(Column) -> Cell) -> Result<RatioTerm, Fault> {

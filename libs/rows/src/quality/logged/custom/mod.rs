@@ -121,9 +121,10 @@ fn terms_of_classes<'a>(
         Err(_) if formula.columns.contains(&Column::Prediction) => return Err(Unknown::NoPrediction),
         predicted => predicted.as_deref().unwrap_or_default(),
     };
-    let scores = match sample.scores.as_deref().ok().filter(|_| sample.classes.len() == 2) {
-        None if formula.columns.contains(&Column::Score) => return Err(Unknown::NoScore),
-        scores => scores.unwrap_or_default(),
+    let scores = match sample.scores.as_deref() {
+        Ok(scores) if sample.classes.len() == 2 => scores,
+        _ if formula.columns.contains(&Column::Score) => return Err(Unknown::NoScore),
+        _ => &[],
     };
     let numbers: Option<Vec<Cell>> =
         sample.classes.iter().map(|class| class.parse().ok().map(Cell::Number)).collect();

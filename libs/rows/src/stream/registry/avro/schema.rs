@@ -56,7 +56,10 @@ pub(super) fn full_name(namespace: &str, name: &str) -> String {
 /// `None` for types without a name, such as arrays.
 fn name_of<'a>(one: &'a Definition, around: &'a str) -> Option<Name<'a>> {
     let text = |key: &str| one.get(key).and_then(Value::as_str);
-    let name = text("name").filter(|_| text("type").is_some_and(|kind| NAMED.contains(&kind)))?;
+    if !text("type").is_some_and(|kind| NAMED.contains(&kind)) {
+        return None;
+    }
+    let name = text("name")?;
     let (namespace, short) =
         name.rsplit_once('.').unwrap_or_else(|| (text("namespace").unwrap_or(around), name));
     Some(Name { namespace, short })

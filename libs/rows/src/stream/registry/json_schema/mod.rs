@@ -99,9 +99,9 @@ impl Codec for JsonSchema {
         outputs: &OutputFields,
         variant: SchemaVariant<'_>,
     ) -> Result<(NewSchema, Encoder), String> {
-        let name = match self.document["title"].as_str().filter(|_| variant.is_named_after_record) {
-            Some(title) => format!("{}.{title}", variant.topic),
-            None => variant.topic.to_owned(),
+        let name = match self.document["title"].as_str() {
+            Some(title) if variant.is_named_after_record => format!("{}.{title}", variant.topic),
+            _ => variant.topic.to_owned(),
         };
         let mut described = self.kept.clone().with_outputs(outputs);
         if let Some(latest) = variant.relaxed_for.and_then(|latest| serde_json::from_str(&latest.text).ok()) {

@@ -34,7 +34,9 @@ fn describe(document: &Value, schema: &Value, path: &[String], visits_left: &Cel
         return target.map(|target| inner(target, path)).unwrap_or_default();
     }
     let choice = ["oneOf", "anyOf"].into_iter().find_map(|word| schema[word].as_array());
-    if let Some(branches) = choice.filter(|_| schema.get("properties").is_none()) {
+    if let Some(branches) = choice
+        && schema.get("properties").is_none()
+    {
         let branches = branches.iter().filter(|branch| branch["type"] != "null");
         return branches.map(|branch| inner(branch, path)).reduce(ObjectSchema::either).unwrap_or_default();
     }
@@ -47,10 +49,11 @@ fn describe(document: &Value, schema: &Value, path: &[String], visits_left: &Cel
         required: required.map(str::to_owned).collect(),
         // The patterns are not copied, because they could match an output. So the fields that they allow count as
         // additional ones.
-        additional: schema
-            .get("additionalProperties")
-            .filter(|_| schema.get("patternProperties").is_none())
-            .cloned(),
+        additional: if schema.get("patternProperties").is_none() {
+            schema.get("additionalProperties").cloned()
+        } else {
+            None
+        },
     }
 }
 
@@ -132,7 +135,7 @@ impl ObjectSchema {
 
 fn any_of(one: &Value, another: &Value) -> Value {
     let is_choice = one.as_object().is_some_and(|keywords| keywords.len() == 1);
-    let branches = one["anyOf"].as_array().filter(|_| is_choice);
+    let branches = if is_choice { one["anyOf"].as_array() } else { None };
     let mut branches = branches.cloned().unwrap_or_else(|| vec![one.clone()]);
     if !branches.contains(another) {
         branches.push(another.clone());

@@ -111,7 +111,8 @@ pub(super) async fn set_arms(
         let version =
             arm.version.ok_or_else(|| Status::invalid_argument("arms: each arm needs a version"))?;
         let ordinal = model.and_then(|model| model.version(&version)).map(|version| version.ordinal);
-        let known = ordinal.and_then(|ordinal| rollout.arm(ordinal)).filter(|_| sent.name.is_empty());
+        let known =
+            if sent.name.is_empty() { ordinal.and_then(|ordinal| rollout.arm(ordinal)) } else { None };
         arms.push(Arm { name: known.cloned().unwrap_or(arm.name), version, weight: arm.weight });
     }
     let command = Command::Rollout(RolloutCommand::SetArms { name: rollout.name.clone(), arms });

@@ -32,7 +32,10 @@ pub(super) fn stream(
         let applied = lists::state(running, false, caller.timeout).await?;
         let known = applied.state.rollouts.get(&request.name);
         // The history may contain a rollout that the state has dropped.
-        let first = known.filter(|_| !request.all_runs).map_or(0, |rollout| rollout.started_at.get());
+        let first = match known {
+            Some(rollout) if !request.all_runs => rollout.started_at.get(),
+            _ => 0,
+        };
         // No event of a rollout is later than its revision.
         let end = known.map_or(u64::MAX, |rollout| rollout.revision.get() + 1);
         let first = start_of_newest(running, &request, first..end, caller.timeout).await?;

@@ -55,7 +55,7 @@ impl<'a> VersionLabels<'a> {
 pub(super) fn rollout(state: &State, rollout: &Rollout) -> wire::Rollout {
     let labels = VersionLabels::of(state, rollout);
     let owns = state.rollouts.owner_of(&rollout.spec.model).is_some_and(|owner| owner.name == rollout.name);
-    let route = state.routes.get(rollout.spec.model.as_str()).filter(|_| owns);
+    let route = if owns { state.routes.get(rollout.spec.model.as_str()) } else { None };
     let (phase, why) = match &rollout.phase {
         RolloutPhase::Running => (wire::RolloutPhase::Running, String::new()),
         RolloutPhase::Paused { by, .. } => (wire::RolloutPhase::Paused, format!("paused by {}", by.as_str())),

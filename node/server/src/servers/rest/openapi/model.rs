@@ -25,7 +25,7 @@ pub(super) fn document(
     let row = (example.size() <= EXAMPLE_VALUES_MAX).then(|| example.row()).flatten();
     let row = row.map(|row| Value::Object(row.into_iter().collect()));
     let is_small = example.size() <= REPEATED_VALUES_MAX;
-    let records = row.as_ref().filter(|_| is_small).map(|row| json!({ "dataframe_records": [row] }));
+    let records = if is_small { row.as_ref().map(|row| json!({ "dataframe_records": [row] })) } else { None };
     let tensors = (is_small && example.fits_protocol_json()).then(|| example.tensors());
 
     let version =
@@ -50,7 +50,9 @@ pub(super) fn document(
         operation["requestBody"]["content"]["application/json"]["schema"] = reference("schemas", request);
         operation["responses"]["200"]["content"]["application/json"]["schema"] =
             reference("schemas", response);
-        if let Some(forms) = operation["requestBody"]["content"].as_object_mut().filter(|_| !takes_files) {
+        if let Some(forms) = operation["requestBody"]["content"].as_object_mut()
+            && !takes_files
+        {
             forms.retain(|media_type, _| media_type == "application/json");
         }
         if action == ":predict" {

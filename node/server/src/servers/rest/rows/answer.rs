@@ -145,10 +145,8 @@ impl RowsAnswer {
         };
         let has_its_envelope = schema.envelope.is_some() == self.envelope.is_some();
         let is_explained = [FACTORS, MISSING].iter().any(|name| answer.parameters.contains_key(*name));
-        contract
-            .response
-            .as_ref()
-            .filter(|_| contract.is_inherited() && has_its_form && has_its_envelope && !is_explained)
+        let response = contract.response.as_ref()?;
+        (contract.is_inherited() && has_its_form && has_its_envelope && !is_explained).then_some(response)
     }
 
     /// The outputs and then the pass-through fields. Those are taken from the request's text where possible,
@@ -184,11 +182,14 @@ impl RowsAnswer {
     /// what `predict` returned. That server does not have the probabilities that Starling adds to a classifier.
     fn layout<'a>(&self, answer: &'a ModelInferResponse, fields: &mut Vec<Field<'a>>) -> Layout {
         let of_mlflow = answer.parameters.get(MLFLOW_FORM_PARAMETER).and_then(|form| form.as_text());
-        let of_mlflow = of_mlflow.filter(|_| self.dialect == Dialect::Mlflow && self.kept.is_empty());
+        let of_mlflow =
+            if self.dialect == Dialect::Mlflow && self.kept.is_empty() { of_mlflow } else { None };
         let is_unnamed = fields.first().is_some_and(|field| field.name == UNNAMED_OUTPUT);
         let is_by_row =
             self.form == AnswerForm::Predictions && fields.iter().all(|field| field.has_rows(self.rows));
-        if let Some(name) = of_mlflow.and_then(|form| form.strip_prefix("series:")).filter(|_| is_unnamed) {
+        if let Some(name) = of_mlflow.and_then(|form| form.strip_prefix("series:"))
+            && is_unnamed
+        {
             fields.truncate(1);
             fields[0].name = name;
             return Layout::Records;

@@ -82,7 +82,8 @@ where
     let min_epoch = starling_headers::min_epoch(&head.headers)?;
     let dialect = if verb == Verb::Invocations { Dialect::Mlflow } else { Dialect::Predict };
     let schema = inference.schema_for_prediction(&target.model, &target.version, min_epoch).await?;
-    let read = match Upload::of(&head.headers, &body).filter(|_| dialect == Dialect::Predict) {
+    let upload = if dialect == Dialect::Predict { Upload::of(&head.headers, &body) } else { None };
+    let read = match upload {
         Some(upload) => Box::pin(upload.read(body.clone(), &schema)).await?,
         None => match schema.has_service {
             true => json_rows::read_for_service(&body, beside_body(head), &schema, dialect),
@@ -125,7 +126,7 @@ fn split(
     let RowsRequest { request, form, rows, mut kept, as_sent, is_wrapped } = read;
     // An output of the model wins over a pass-through field of the same name.
     kept.retain(|field| schema.outputs.iter().all(|output| output.name != field.name));
-    let envelope = schema.envelope.clone().filter(|_| is_wrapped);
+    let envelope = if is_wrapped { schema.envelope.clone() } else { None };
     let contracts = schema.has_contracts().then(|| Arc::clone(schema));
     (request, RowsAnswer { form, dialect, rows, kept, as_sent, envelope, contracts })
 }

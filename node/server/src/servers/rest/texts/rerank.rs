@@ -122,7 +122,7 @@ fn request(
     let scores = SCORES.into_iter().find(scores);
     let has_output = |name: &str| metadata.outputs.iter().any(|output| output.name == name);
     // The score of a classifier belongs to whichever label is best, so it cannot order documents.
-    let scores = scores.filter(|_| !(has_output("label") && has_output("scores")));
+    let scores = if has_output("label") && has_output("scores") { None } else { scores };
     let (Some(query), Some(text), Some(scores)) = (input("query"), input("text"), scores) else {
         return Err(RestError::bad_request(format!(
             "model '{}' ranks no documents, for which it needs the inputs 'query' and 'text' and one 'score' for each pair: its inputs are {}, its outputs {}",
