@@ -242,6 +242,17 @@ class Cases(unittest.TestCase):
         self.assertEqual(pq.read_table(lake / "own").to_pylist()[1], expected)
         self.assertIn("another type", self.score(source, f"{lake}/own/day=3/", "--text", "n"))
 
+    def test_unusual_column_names_on_one_day_hide_no_values(self):
+        for day, text in enumerate(["a,n\n1.5,1\n", "a,n,score\n1.5,1,7\n", "a,N\n2.5,3\n"]):
+            self.score(text_file("names.csv", text), f"{lake}/names/day={day}/")
+        self.assertEqual(pq.read_table(lake / "names/day=2").to_pylist(), [{"a": 2.5, "N": 3, "score": 2.5}])
+
+    def test_a_replacement_removes_only_the_bad_rows_that_jobs_wrote(self):
+        names = ["0123abcd-7-20261201-0000-0-end", "2026-12-01", "saved/0123abcd-7-20261201-0000-0-end"]
+        files = [text_file(f"mine/_bad_rows/{name}.ndjson", "{}\n") for name in names]
+        self.score(text_file("mine.csv", "a\n1.5\n"), f"{lake}/mine/", "--write", "replace")
+        self.assertEqual([file.exists() for file in files], [False, True, True])
+
     def test_a_csv_file_fills_every_common_type_of_postgresql(self):
         cells = {
             "smallint": "7",

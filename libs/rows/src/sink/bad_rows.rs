@@ -27,9 +27,18 @@ pub(super) fn file_name(target: &SinkTarget, run: &RunKey, piece: &str) -> Strin
     format!("{FOLDER}/{prefix}{run}-{piece}.ndjson")
 }
 
+/// Whether the name ends with a cluster, a job, a run and a piece. The user may keep other files in the folder.
+fn is_from_job(path: &str) -> bool {
+    let name =
+        path.rsplit(['/', ',']).next().and_then(|name| name.strip_suffix(".ndjson")).unwrap_or_default();
+    path.split('/').count() == 2
+        && name.split('-').count() >= 4
+        && name.trim_end_matches("end").chars().all(|it| it == '-' || it.is_ascii_hexdigit())
+}
+
 pub(super) async fn all(folder: &Folder) -> Result<Vec<String>, RowsError> {
     let mut files = folder.below(FOLDER).await?;
-    files.retain(|name| name.ends_with(".ndjson"));
+    files.retain(|name| is_from_job(name));
     Ok(files)
 }
 

@@ -269,15 +269,20 @@ pub async fn files_read(target: &SinkTarget, template: &str, run: &RunKey) -> Re
         lists.extend(files.filter_map(|it| Some((number_of(it.location.as_ref())?, folder))));
     }
     lists.sort_by_key(|(number, _)| *number);
+    let mut names = BTreeSet::new();
     while let Some((number, folder)) = lists.pop() {
         let earlier = RunKey { job: run.job.clone(), number };
         if is_committed(folder, format, &earlier).await? {
-            let names = folder.get(&earlier.files()).await?.unwrap_or_default();
-            let names = String::from_utf8_lossy(&names).lines().map(str::to_owned).collect();
-            return Ok(FilesRead { names, is_incomplete });
+            let list = folder.get(&earlier.files()).await?.unwrap_or_default();
+            names.extend(String::from_utf8_lossy(&list).lines().map(str::to_owned));
+            if folder.url == own.url {
+                break;
+            }
+            // Earlier releases listed only the files of one folder, so this folder's list may have others.
+            lists.retain(|(_, it)| it.url == own.url);
         }
     }
-    Ok(FilesRead { names: Vec::new(), is_incomplete })
+    Ok(FilesRead { names: Vec::from_iter(names), is_incomplete })
 }
 
 /// Stores the names of the input files that this run and earlier ones have read. The list is used only if the
@@ -526,6 +531,21 @@ mod tests {
             let contents = BTreeSet::from_iter(files.map(|file| fs::read_to_string(file.unwrap()).unwrap()));
             assert_eq!(Vec::from_iter(contents), ["2", "3"]);
         }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_date_remembers_its_files_although_a_newer_list_lacks_them() {
+        let folder = tempfile::tempdir().unwrap();
+        let root = folder.path().display();
+        let target =
+            |day: i64| SinkTarget::parse(&format!("{root}/{day}/"), None, Some(IfExists::Append)).unwrap();
+        for (day, name) in [(1, "a.csv"), (2, "b.csv")] {
+            stage(&target(day), &run(day), "0", &[day]).await;
+            save_files_read(&target(day), &run(day), [name].into_iter()).await.unwrap();
+            commit(&target(day), &run(day), &["0".to_owned()]).await.unwrap();
+        }
+        let read = files_read(&target(1), &format!("{root}/{{day}}/"), &run(3)).await.unwrap();
+        assert_eq!(read.names, ["a.csv", "b.csv"]);
     }
 
     #[test]

@@ -8,6 +8,7 @@ use super::{Columns, Kind};
 use crate::RowsError;
 use crate::address::{is_hidden, partition_value};
 use crate::convert::{is_same, plain};
+use crate::mapping::from_tensors::OUTPUT_PREFIX;
 use crate::sink::earlier_folders::EarlierFolders;
 use crate::sink::existing_rows::parquet_footer;
 use crate::sink::{Destination, IfExists, SinkFormat, SinkTarget, delta};
@@ -23,7 +24,7 @@ pub(super) struct ExistingColumns {
     pub types: Columns,
     /// The partition columns of a Delta table, or those in the path of a folder.
     pub partitions: Vec<String>,
-    /// The columns that must not be null.
+    /// The columns that are not added if the rows lack them.
     pub required: Vec<String>,
     /// The columns whose types differ among the earlier folders.
     pub disputed: Vec<String>,
@@ -94,6 +95,13 @@ impl ExistingColumns {
         let mut votes: IndexMap<String, Vec<DataType>> = IndexMap::new();
         for (column, data_type) in newest_types(earlier, name).await?.into_iter().flatten() {
             votes.entry(column).or_default().push(data_type);
+        }
+        // A day whose input had the name of an output must not rename that output on all later days.
+        for (column, types) in &votes {
+            let unprefixed = column.strip_prefix(OUTPUT_PREFIX).and_then(|name| votes.get(name));
+            if unprefixed.is_some_and(|it| it.len() > types.len()) && !self.types.contains_key(column) {
+                self.required.push(column.clone());
+            }
         }
         for (column, types) in votes {
             let count = |one: &DataType| types.iter().filter(|other| is_same(one, other)).count();

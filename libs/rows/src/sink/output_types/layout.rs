@@ -43,11 +43,13 @@ impl OutputLayout {
         let warnings =
             types.differences(columns.iter().skip(kept).map(|(it, _)| (it.name(), it.data_type())), true);
         if !types.optional.is_empty() {
-            let present: HashSet<String> = columns.iter().map(|(field, _)| field.name().clone()).collect();
+            // Readers that ignore case would take the null column for the one with the values.
+            let mut present: HashSet<String> =
+                columns.iter().map(|(field, _)| field.name().to_lowercase()).collect();
             let missing = types
                 .existing
                 .iter()
-                .filter(|(name, _)| !present.contains(*name) && types.optional.contains(*name));
+                .filter(|(name, _)| types.optional.contains(*name) && present.insert(name.to_lowercase()));
             columns.extend(
                 missing.map(|(name, it)| (Arc::new(Field::new(name, it.clone(), true)), Origin::Null)),
             );
