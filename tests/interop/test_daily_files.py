@@ -247,6 +247,12 @@ class Cases(unittest.TestCase):
             self.score(text_file("names.csv", text), f"{lake}/names/day={day}/")
         self.assertEqual(pq.read_table(lake / "names/day=2").to_pylist(), [{"a": 2.5, "N": 3, "score": 2.5}])
 
+    def test_an_output_never_fills_the_column_of_an_input_that_has_gone(self):
+        for day, text in enumerate(["a,predicted_score\n1.5,7.5\n", "a\n2.5\n"]):
+            self.score(text_file("gone.csv", text), f"{lake}/gone/day={day}/")
+        expected = {"a": 2.5, "predicted_score": None, "score": 2.5}
+        self.assertEqual(pq.read_table(lake / "gone/day=1").to_pylist(), [expected])
+
     def test_a_replacement_removes_only_the_bad_rows_that_jobs_wrote(self):
         names = ["0123abcd-7-20261201-0000-0-end", "2026-12-01", "saved/0123abcd-7-20261201-0000-0-end"]
         files = [text_file(f"mine/_bad_rows/{name}.ndjson", "{}\n") for name in names]

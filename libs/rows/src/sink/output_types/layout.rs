@@ -112,7 +112,9 @@ fn output(types: &OutputTypes, rows: &Schema, index: usize) -> (FieldRef, Origin
     let mut field = Arc::clone(&rows.fields()[index]);
     // An output keeps its column on a day that lacks the input column with its name.
     let prefixed = format!("{OUTPUT_PREFIX}{}", field.name());
-    if types.optional.contains(&prefixed) && rows.fields().find(&prefixed).is_none() {
+    // Outputs follow the kept columns, so an earlier column with the prefix was an input.
+    let is_output = types.existing.get_index_of(&prefixed) > types.existing.get_index_of(field.name());
+    if is_output && types.optional.contains(&prefixed) && rows.fields().find(&prefixed).is_none() {
         field = Arc::new(Arc::unwrap_or_clone(field).with_name(prefixed));
     }
     let known = types.existing.get(field.name());
