@@ -206,9 +206,10 @@ fn round_step(rough: f64) -> f64 {
 fn draw(svg: &mut String, panel: &Panel<'_>, top: f64) {
     let all = || panel.series.iter().flat_map(|series| series.points.iter().copied());
     let x_axis = Axis::linear(all().map(|point| point.0));
-    let y_axis = match panel.logarithmic {
-        true => Axis::logarithmic(all().map(|point| point.1)),
-        false => Axis::linear(all().map(|point| point.1)),
+    let y_axis = if panel.logarithmic {
+        Axis::logarithmic(all().map(|point| point.1))
+    } else {
+        Axis::linear(all().map(|point| point.1))
     };
     let (right, bottom) = (WIDTH - RIGHT, top + PANEL_HEIGHT - BOTTOM);
     let upper = top + 24.0;

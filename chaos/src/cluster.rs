@@ -186,10 +186,7 @@ impl TestCluster {
 
     /// Address on which a node listens, even one that does not exist yet.
     pub fn host(&self, index: usize) -> Ipv4Addr {
-        match self.config.partitionable {
-            true => self.own_address(11 + index),
-            false => Ipv4Addr::LOCALHOST,
-        }
+        if self.config.partitionable { self.own_address(11 + index) } else { Ipv4Addr::LOCALHOST }
     }
 
     fn own_address(&self, last: usize) -> Ipv4Addr {

@@ -371,9 +371,12 @@ impl Core {
         let voters = self.status.borrow().voters.clone();
         let live = self.peers.live();
         let live = live.borrow();
-        let reached = voters.iter().filter(|voter| match voters.contains(&own) {
-            true => **voter == own || self.peers.was_reached_within(**voter, window),
-            false => live.contains_key(voter),
+        let reached = voters.iter().filter(|voter| {
+            if voters.contains(&own) {
+                **voter == own || self.peers.was_reached_within(**voter, window)
+            } else {
+                live.contains_key(voter)
+            }
         });
         (reached.count(), voters.len())
     }

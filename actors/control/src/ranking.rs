@@ -90,9 +90,10 @@ impl Kind for Ranking {
     fn check(&self) -> Result<(), FieldError> {
         let as_kept = PassThrough { fields: vec![self.items.clone()] }.check();
         as_kept.map_err(|error| FieldError { path: "spec.items".to_owned(), ..error })?;
-        match (1..=TOP_MAX).contains(&self.top) {
-            true => Ok(()),
-            false => Err(FieldError::new("spec.top", format!("must be from 1 to {TOP_MAX}"))),
+        if (1..=TOP_MAX).contains(&self.top) {
+            Ok(())
+        } else {
+            Err(FieldError::new("spec.top", format!("must be from 1 to {TOP_MAX}")))
         }
     }
 

@@ -143,9 +143,8 @@ pub(crate) async fn dial(address: &ServerAddress) -> Result<IoStream, BenchError
     let server = &address.server[..];
     let unreachable = |reason: String| BenchError::Unreachable { server: server.to_owned(), reason };
     let dialling = async {
-        let stream = TcpStream::connect(server).await.map_err(|error| match out_of_files(&error) {
-            true => BenchError::NoMoreFiles(error),
-            false => unreachable(error.to_string()),
+        let stream = TcpStream::connect(server).await.map_err(|error| {
+            if out_of_files(&error) { BenchError::NoMoreFiles(error) } else { unreachable(error.to_string()) }
         })?;
         stream.set_nodelay(true)?;
         match &address.tls {

@@ -170,9 +170,12 @@ fn kinds(options: &Options, equipment: &SharedFiles) -> Result<Vec<FaultKind>> {
         has_ring || !options.faults.contains(&FaultKind::Ring),
         "the fault 'ring' needs --nodes 4 or more"
     );
-    let is_wanted = |kind: &FaultKind| match options.faults.is_empty() {
-        true => has_ring || *kind != FaultKind::Ring,
-        false => options.faults.contains(kind),
+    let is_wanted = |kind: &FaultKind| {
+        if options.faults.is_empty() {
+            has_ring || *kind != FaultKind::Ring
+        } else {
+            options.faults.contains(kind)
+        }
     };
     let kinds: Vec<FaultKind> = FaultKind::value_variants().iter().copied().filter(is_wanted).collect();
     let preloaded: Vec<String> =

@@ -91,9 +91,10 @@ async fn strike(
     match fault {
         Fault::ReplaceAll => {
             for old in running {
-                match random.random_bool(0.5) {
-                    true => cluster.node(old).kill().await?,
-                    false => drop(cluster.node(old).terminate(STOP_LIMIT).await?),
+                if random.random_bool(0.5) {
+                    cluster.node(old).kill().await?
+                } else {
+                    drop(cluster.node(old).terminate(STOP_LIMIT).await?)
                 }
                 let new = cluster.add(&[]).await?;
                 cluster.node(new).ready(START_LIMIT).await?;

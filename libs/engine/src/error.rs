@@ -128,9 +128,10 @@ impl DeclinedStatus {
 
 impl RunFault {
     pub fn because(self, reason: Reason) -> InferError {
-        match reason.has_quotation() || reason.traceback().is_some() {
-            true => InferError::Quoted(self, Box::new(reason)),
-            false => self.with_text(reason.to_string()),
+        if reason.has_quotation() || reason.traceback().is_some() {
+            InferError::Quoted(self, Box::new(reason))
+        } else {
+            self.with_text(reason.to_string())
         }
     }
 

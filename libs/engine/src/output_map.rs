@@ -248,9 +248,10 @@ pub fn column_of<'a>(
     values.into_iter().try_for_each(|value| builder.push(value)).ok()?;
     let contents = builder.finish().ok().filter(|it| it.data_type == data_type && it.packing.is_none())?;
     let is_text = data_type == DataType::Bytes;
-    let raw = match is_text && !contents.missing.is_empty() {
-        true => with_missing_texts(&contents.raw, contents.missing.into_iter().collect())?,
-        false => contents.raw.into(),
+    let raw = if is_text && !contents.missing.is_empty() {
+        with_missing_texts(&contents.raw, contents.missing.into_iter().collect())?
+    } else {
+        contents.raw.into()
     };
     Some(OutputColumn::of_raw(data_type, shape, raw))
 }

@@ -110,10 +110,7 @@ fn with_custom_operators(
     for library in runtime.custom_op_libraries() {
         builder = builder.with_operator_library(library).map_err(|error| {
             let why = error.to_string();
-            let advice = match why.contains("undefined symbol") {
-                true => "; `preload_libraries` (STARLING_PRELOAD_LIBRARIES) names those that it expects to find, such as libpython",
-                false => "",
-            };
+            let advice = if why.contains("undefined symbol") { "; `preload_libraries` (STARLING_PRELOAD_LIBRARIES) names those that it expects to find, such as libpython" } else { "" };
             format!("the library of custom operators {} cannot be loaded: {why}{advice}", library.display())
         })?;
     }

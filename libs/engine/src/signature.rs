@@ -134,10 +134,10 @@ pub(crate) fn read(
     notices.extend(session.warnings().iter().cloned().map(Some));
     if settings.max_memory_bytes.is_some() && !session.has_process() {
         let is_loaded_by_python = needs_python && session.compilation().is_some();
-        notices.push(Some(match is_loaded_by_python {
-            true => "maxMemory limits only the Python process that loads the model for the native engine"
-                .to_owned(),
-            false => "maxMemory has no effect, because the native engine starts no process".to_owned(),
+        notices.push(Some(if is_loaded_by_python {
+            "maxMemory limits only the Python process that loads the model for the native engine".to_owned()
+        } else {
+            "maxMemory has no effect, because the native engine starts no process".to_owned()
         }));
     }
     if signature.batchable {

@@ -56,9 +56,12 @@ impl ModelPair {
 
     /// For a replay, which reads each model's inputs from the log in its own spellings and types.
     pub fn apart(one: Model, other: Model) -> Self {
-        let of_other = other.inputs().iter().filter_map(|input| match input.name == PARAMETERS_INPUT {
-            true => (!by_name(&one).contains_key(PARAMETERS_INPUT)).then(|| input.clone()),
-            false => Some(ColumnSpec { name: format!("{}{OF_OTHER}", input.name), ..input.clone() }),
+        let of_other = other.inputs().iter().filter_map(|input| {
+            if input.name == PARAMETERS_INPUT {
+                (!by_name(&one).contains_key(PARAMETERS_INPUT)).then(|| input.clone())
+            } else {
+                Some(ColumnSpec { name: format!("{}{OF_OTHER}", input.name), ..input.clone() })
+            }
         });
         let inputs = one.inputs().iter().cloned().chain(of_other).collect();
         Self { outputs: outputs_of(&one, &other), one, other, inputs, is_apart: true }
@@ -101,10 +104,11 @@ impl ModelPair {
             ColumnSpec {
                 takes_gaps: ours.takes_gaps || theirs.takes_gaps,
                 is_ignored: ours.is_ignored && theirs.is_ignored,
-                absent_as: match ours.absent_as == theirs.absent_as {
-                    true => ours.absent_as.clone(),
+                absent_as: if ours.absent_as == theirs.absent_as {
+                    ours.absent_as.clone()
+                } else {
                     // The two share their tensors. Most models take a missing text for one that is left out.
-                    false => (ours.element != Element::Bytes).then_some(Substitute::Nothing),
+                    (ours.element != Element::Bytes).then_some(Substitute::Nothing)
                 },
                 categories,
                 column_names,

@@ -40,9 +40,10 @@ pub fn row<'a>(message: &'a [u8], path: &str) -> Result<Option<&'a [u8]>, String
 #[inline]
 pub fn kept_text(value: Json<'_>) -> Cow<'_, str> {
     let text = value.text();
-    match value.kind() != JsonKind::String && (text.contains('N') || text.contains('I')) {
-        true => String::from_utf8_lossy(&as_json(text.as_bytes())).into_owned().into(),
-        false => text.into(),
+    if value.kind() != JsonKind::String && (text.contains('N') || text.contains('I')) {
+        String::from_utf8_lossy(&as_json(text.as_bytes())).into_owned().into()
+    } else {
+        text.into()
     }
 }
 

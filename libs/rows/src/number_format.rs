@@ -115,9 +115,10 @@ impl NumberFormat {
 
     /// Applies [`Self::for_output`] or [`Self::for_parsing`] to a column. Most columns need no change.
     pub(crate) fn rewrite(self, column: &StringArray, each: fn(Self, &str) -> Cow<'_, str>) -> StringArray {
-        match self.may_change(column.value_data()) {
-            true => column.iter().map(|text| text.map(|text| each(self, text))).collect(),
-            false => column.clone(),
+        if self.may_change(column.value_data()) {
+            column.iter().map(|text| text.map(|text| each(self, text))).collect()
+        } else {
+            column.clone()
         }
     }
 

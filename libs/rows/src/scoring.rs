@@ -233,10 +233,7 @@ impl RowScorer {
             return Ok(None);
         }
         let is_whole = answered.len() == placed.len() || kept.num_columns() == 0;
-        let kept = match is_whole {
-            true => kept,
-            false => take_record_batch(&kept, &UInt32Array::from(answered))?,
-        };
+        let kept = if is_whole { kept } else { take_record_batch(&kept, &UInt32Array::from(answered))? };
         answers.beside(kept).map(Some)
     }
 
@@ -262,9 +259,10 @@ impl RowScorer {
             count > 1 && *first == count as i64 && column.is_some_and(|it| depth(it.data_type()) == lists)
         };
         let as_logged = |((input, feed), is_whole): ((&ColumnSpec, &InputColumns), &bool)| {
-            let shape = match is_by_item(input, feed) {
-                true => [&[-1], &input.shape[1..]].concat(),
-                false => [&[1][..usize::from(*is_whole)], &input.shape].concat(),
+            let shape = if is_by_item(input, feed) {
+                [&[-1], &input.shape[1..]].concat()
+            } else {
+                [&[1][..usize::from(*is_whole)], &input.shape].concat()
             };
             ColumnSpec { shape, ..input.clone() }
         };

@@ -52,9 +52,10 @@ pub fn allow_only(folders: &[PathBuf]) {
 fn require_allowed(path: &Path) -> Result<(), RowsError> {
     let Some(allowed) = ALLOWED.get() else { return Ok(()) };
     let real = std::path::absolute(path)?.ancestors().find_map(|folder| fs::canonicalize(folder).ok());
-    match real.is_some_and(|real| allowed.iter().any(|folder| real.starts_with(folder))) {
-        true => Ok(()),
-        false => Err(RowsError::file(path.display(), "it lies outside the places that jobs may use here")),
+    if real.is_some_and(|real| allowed.iter().any(|folder| real.starts_with(folder))) {
+        Ok(())
+    } else {
+        Err(RowsError::file(path.display(), "it lies outside the places that jobs may use here"))
     }
 }
 

@@ -220,11 +220,10 @@ impl<'s> JsonColumn<'s> {
             (_, row) => [&[self.rows as i64], row].concat(),
         };
         let shape = fold_shape(written, self.builder.count() as i64, self.expected);
-        match self.expected.is_empty() || fits(&shape, self.expected) {
-            true => Ok(shape),
-            false => {
-                Err(ColumnError::Unexpected(format!("the shape {:?}", self.expected), format!("{shape:?}")))
-            }
+        if self.expected.is_empty() || fits(&shape, self.expected) {
+            Ok(shape)
+        } else {
+            Err(ColumnError::Unexpected(format!("the shape {:?}", self.expected), format!("{shape:?}")))
         }
     }
 
@@ -245,9 +244,10 @@ impl<'s> JsonColumn<'s> {
         let Contents { data_type, raw, missing, packing: None } = contents else {
             return Err(ColumnError::Uneven);
         };
-        let raw = match missing.is_empty() {
-            true => raw.into(),
-            false => with_missing_texts(&raw, missing.into_iter().collect()).ok_or(ColumnError::Uneven)?,
+        let raw = if missing.is_empty() {
+            raw.into()
+        } else {
+            with_missing_texts(&raw, missing.into_iter().collect()).ok_or(ColumnError::Uneven)?
         };
         let starts = if data_type == DataType::Bytes { bytes_elements::starts(&raw) } else { Vec::new() };
         let offset =

@@ -81,9 +81,10 @@ impl<'a> Json<'a> {
     #[inline]
     pub fn as_str(self) -> Option<Cow<'a, str>> {
         let inner = self.0.strip_prefix('"')?.strip_suffix('"')?;
-        match inner.bytes().any(|byte| byte == b'\\') {
-            false => Some(Cow::Borrowed(inner)),
-            true => serde_json::from_str(self.0).ok().map(Cow::Owned),
+        if inner.bytes().any(|byte| byte == b'\\') {
+            serde_json::from_str(self.0).ok().map(Cow::Owned)
+        } else {
+            Some(Cow::Borrowed(inner))
         }
     }
 

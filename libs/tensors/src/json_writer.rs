@@ -135,9 +135,10 @@ pub fn write_list<E>(
 }
 
 pub fn push_quoted(text: &str, json: &mut String) {
-    match text.bytes().all(|byte| byte >= b' ' && byte != b'"' && byte != b'\\') {
-        true => json.extend(["\"", text, "\""]),
-        false => json.push_str(&serde_json::Value::from(text).to_string()),
+    if text.bytes().all(|byte| byte >= b' ' && byte != b'"' && byte != b'\\') {
+        json.extend(["\"", text, "\""])
+    } else {
+        json.push_str(&serde_json::Value::from(text).to_string())
     }
 }
 

@@ -47,9 +47,10 @@ pub fn are_one(name: &str, other: &str) -> bool {
         name.bytes().filter(u8::is_ascii_alphanumeric).map(|letter| letter.to_ascii_lowercase())
     }
     // Wide tables compare many names, and this needs no memory.
-    match name.is_ascii() && other.is_ascii() && of_ascii(name).next().is_some() {
-        true => of_ascii(name).eq(of_ascii(other)),
-        false => letters(name) == letters(other),
+    if name.is_ascii() && other.is_ascii() && of_ascii(name).next().is_some() {
+        of_ascii(name).eq(of_ascii(other))
+    } else {
+        letters(name) == letters(other)
     }
 }
 

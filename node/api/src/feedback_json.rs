@@ -73,13 +73,14 @@ pub fn item_of_text(text: &str) -> Result<FeedbackItem, RequestError> {
 /// Addresses an item. Only feedback for a whole decision, or a click on one of its items, can be a reward.
 pub fn addressed(item: FeedbackItem, target: LabelTarget, is_label_only: bool) -> FeedbackItem {
     let target = LabelTarget { label_only: is_label_only && !target.item.is_empty(), ..target };
-    match is_label_only
+    if is_label_only
         || target.row.is_some()
         || !target.item.is_empty()
         || target.decision.is_empty() && !target.request_id.is_empty()
     {
-        true => FeedbackItem { label_for: Some(target), ..item },
-        false => FeedbackItem { decision: target.decision, ..item },
+        FeedbackItem { label_for: Some(target), ..item }
+    } else {
+        FeedbackItem { decision: target.decision, ..item }
     }
 }
 

@@ -197,9 +197,12 @@ pub fn event(happening: &RolloutHappening) -> String {
 pub fn measure(measure: &RolloutMeasure) -> String {
     const SHARES: [&str; 5] =
         ["errorRate", "errorRateDifference", "agreement", "probabilityBest", "shareOfUnits"];
-    let shown = |millionths: i64| match SHARES.contains(&measure.what.as_str()) {
-        true => format!("{}%", number(millionths as f64 / 1e4)),
-        false => micro(millionths),
+    let shown = |millionths: i64| {
+        if SHARES.contains(&measure.what.as_str()) {
+            format!("{}%", number(millionths as f64 / 1e4))
+        } else {
+            micro(millionths)
+        }
     };
     let bounds = match (measure.lower_micro.map(shown), measure.upper_micro.map(shown)) {
         (Some(lower), Some(upper)) => Some(format!("{lower} to {upper}")),

@@ -13,8 +13,9 @@ pub fn word(loss: TrafficLoss) -> &'static str {
 /// Says that `version` was rolled back before, itself or as `earlier`, whose standing is `word`.
 pub fn objection(version: &str, earlier: &str, word: &str) -> String {
     let by = if word == self::word(TrafficLoss::Refused) { "a rollout" } else { "a person" };
-    match version == earlier {
-        true => format!("{version} was rolled back by {by}"),
-        false => format!("{version} has the same file as {earlier}, which was rolled back by {by}"),
+    if version == earlier {
+        format!("{version} was rolled back by {by}")
+    } else {
+        format!("{version} has the same file as {earlier}, which was rolled back by {by}")
     }
 }

@@ -64,10 +64,12 @@ pub enum Declared {
 
 impl Declared {
     pub fn by(options: &ModelOptions) -> Self {
-        match options.added_to(Map::new()).contains_key("task") {
-            _ if options.has_steps() => Self::Steps,
-            true => Self::Text,
-            false => Self::Nothing,
+        if options.has_steps() {
+            Self::Steps
+        } else if options.added_to(Map::new()).contains_key("task") {
+            Self::Text
+        } else {
+            Self::Nothing
         }
     }
 }

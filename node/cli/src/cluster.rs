@@ -98,11 +98,12 @@ async fn backup(server: &str, path: &Path, allow_missing: bool) -> Result<(), Cl
     }
     let written =
         format!("{path} is an incomplete backup of log index {index}: it lacks what the warnings name");
-    match allow_missing {
-        true => output::print_done(&written),
-        false => Err(CliError::No(format!(
+    if allow_missing {
+        output::print_done(&written)
+    } else {
+        Err(CliError::No(format!(
             "{written}. Start the nodes that have these files and try again, or accept this with --allow-missing"
-        ))),
+        )))
     }
 }
 

@@ -73,9 +73,10 @@ async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
     let skipped = logged.replay(both, &mut found).await?;
     let notes = Vec::from_iter(refused(&skipped).into_iter().chain(left_out(&skipped)));
     if found.rows == 0 {
-        let why = match notes.is_empty() {
-            true => "the inference log has no answered request that matches --last and --where".to_owned(),
-            false => notes.join("; "),
+        let why = if notes.is_empty() {
+            "the inference log has no answered request that matches --last and --where".to_owned()
+        } else {
+            notes.join("; ")
         };
         return Err(CliError::No(format!("no rows were compared: {why}")));
     }

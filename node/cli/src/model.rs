@@ -226,13 +226,14 @@ async fn push_file(server: &str, args: &PushArgs, local: &LocalCopy) -> Result<(
         // The same files may have been resolved to newer packages.
         let now = self::versions(&mut client, model).await.unwrap_or_default();
         let packages = |label: &str| now.iter().find(|it| it.label == label).map(|it| &it.locked_packages);
-        output::remark(&match packages(&label) == packages(&same) {
-            true => format!(
+        output::remark(&if packages(&label) == packages(&same) {
+            format!(
                 "warning: {label} has the bytes and settings of {same}; if one is enough: `starling model delete {model} --version {label}`"
-            ),
-            false => format!(
+            )
+        } else {
+            format!(
                 "{label} has the files of {same}, but other packages; `starling describe version {model} {label}` lists them"
-            ),
+            )
         });
     }
     wait_and_say(server, &mut client, args, &label).await

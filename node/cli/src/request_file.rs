@@ -128,9 +128,10 @@ fn one_document(text: String) -> serde_json::Result<String> {
     let check = |text: &str| python_json::from_slice::<IgnoredAny>(text.as_bytes());
     let Err(error) = check(&text) else { return Ok(text) };
     let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-    match lines.len() > 1 && lines.iter().all(|line| line.starts_with('{') && check(line).is_ok()) {
-        true => Ok(format!("[{}]", lines.join(","))),
-        false => Err(error),
+    if lines.len() > 1 && lines.iter().all(|line| line.starts_with('{') && check(line).is_ok()) {
+        Ok(format!("[{}]", lines.join(",")))
+    } else {
+        Err(error)
     }
 }
 
@@ -178,13 +179,13 @@ fn is_request(object: &Map<String, Value>, signature: &[TensorMetadata]) -> bool
 fn tensor(input: InputDocument, signature: &[TensorMetadata]) -> Result<(InferInputTensor, Bytes), String> {
     let InputDocument { name, datatype, shape, parameters: given, data } = input;
     let spec = signature.iter().find(|spec| spec.name == name);
-    let datatype =
-        datatype.or_else(|| spec.map(|spec| spec.datatype.clone())).ok_or_else(|| {
-            match signature.is_empty() {
-                true => nothing_known(),
-                false => format!("the model has no input '{name}'; it has {}", names(signature)),
-            }
-        })?;
+    let datatype = datatype.or_else(|| spec.map(|spec| spec.datatype.clone())).ok_or_else(|| {
+        if signature.is_empty() {
+            nothing_known()
+        } else {
+            format!("the model has no input '{name}'; it has {}", names(signature))
+        }
+    })?;
     let data = data.ok_or_else(|| format!("input '{name}' has no data; a file holds it as JSON"))?;
     let expected = spec.map_or(&[][..], |spec| &spec.shape);
     let RawTensor { shape, contents } = match shape {

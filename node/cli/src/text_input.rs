@@ -13,9 +13,10 @@ const BYTES_MAX: u64 = 1 << 30;
 
 pub fn read(path: &Path) -> Result<String, CliError> {
     let is_stdin = path == Path::new("-");
-    let text = match is_stdin {
-        true => text_file::read(stdin().lock(), BYTES_MAX),
-        false => text_file::read_file(path, BYTES_MAX),
+    let text = if is_stdin {
+        text_file::read(stdin().lock(), BYTES_MAX)
+    } else {
+        text_file::read_file(path, BYTES_MAX)
     };
     let name = || if is_stdin { "standard input".to_owned() } else { path.display().to_string() };
     text.map_err(|error| CliError::Local(format!("{} cannot be read: {error}", name())))

@@ -52,10 +52,10 @@ fn pages_at(server: &str, rest_address: &str) -> Option<String> {
 
 /// Address of the pages for a browser. `None` if browsers distrust the certificate of the node.
 fn direct_address(server: &str, at: &str, page: &OpenPageResponse) -> Option<String> {
-    let scheme = match server.starts_with(HTTPS) {
-        true if !page.has_own_certificate => return None,
-        true => HTTPS,
-        false => "http://",
+    let scheme = if server.starts_with(HTTPS) {
+        if !page.has_own_certificate { return None } else { HTTPS }
+    } else {
+        "http://"
     };
     Some(match page.code.as_str() {
         "" => format!("{scheme}{at}/ui/"),

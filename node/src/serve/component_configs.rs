@@ -184,11 +184,13 @@ fn own_address(settings: &Settings, host: IpAddr, advertised: &str, is_locked: b
         IpAddr::V6(host) if host.is_unspecified() => SocketAddr::from((Ipv6Addr::LOCALHOST, port)),
         host => SocketAddr::from((host, port)),
     };
-    match address.ip().is_loopback() || !is_locked {
-        true => address.to_string(),
+    if address.ip().is_loopback() || !is_locked {
+        address.to_string()
+    } else if settings.tls_cert.is_some() {
         // The user's certificate names the advertised address.
-        false if settings.tls_cert.is_some() => format!("https://{advertised}"),
-        false => format!("https://{address}"),
+        format!("https://{advertised}")
+    } else {
+        format!("https://{address}")
     }
 }
 

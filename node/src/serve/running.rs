@@ -131,9 +131,10 @@ pub(super) async fn run(
             Reason::NotRemoved
         }
         refusal = non_voting::unsupported(&node) => Reason::Unsupported(refusal),
-        fatal = failure(&node, &mut plane, &mut sayers) => match non_voting::rejoins_after(&node, &fatal) {
-            true => Reason::Removed,
-            false => match end(&node, &fatal, &exports).await {},
+        fatal = failure(&node, &mut plane, &mut sayers) => if non_voting::rejoins_after(&node, &fatal) {
+            Reason::Removed
+        } else {
+            match end(&node, &fatal, &exports).await {}
         },
     };
     node.leave();
@@ -346,18 +347,14 @@ async fn fatal(node: &Node) -> Fatal {
 async fn end(node: &Node, Fatal { reason, kind }: &Fatal, exports: &ExportTasks) -> Infallible {
     node.leave();
     let is_final = *kind != FatalKind::Transient;
-    let code = match is_final {
-        true => exit::CANNOT_START,
-        false => exit::FAILED,
-    };
-    match is_final {
-        true => tracing::error!(reason, "this node ends, and would end again if it was started as it is"),
-        false => {
-            tracing::error!(
-                reason,
-                "this node cannot go on and ends now; it recovers from disk when started again"
-            );
-        }
+    let code = if is_final { exit::CANNOT_START } else { exit::FAILED };
+    if is_final {
+        tracing::error!(reason, "this node ends, and would end again if it was started as it is")
+    } else {
+        tracing::error!(
+            reason,
+            "this node cannot go on and ends now; it recovers from disk when started again"
+        );
     }
     telemetry::write_stderr(&format!("starling: {reason}"));
     if let Ok(running) = node.running() {

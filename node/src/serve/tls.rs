@@ -68,11 +68,10 @@ impl NodeTls {
             }
         };
         let as_set = |error: &dyn std::fmt::Display| StartupError::AsItIsSet(error.to_string());
-        let peers = match secrets.is_empty() {
-            true => PeerTls::default(),
-            false => {
-                PeerTls::new(&secrets, settings.peer_tls == "require").map_err(|error| as_set(&error))?
-            }
+        let peers = if secrets.is_empty() {
+            PeerTls::default()
+        } else {
+            PeerTls::new(&secrets, settings.peer_tls == "require").map_err(|error| as_set(&error))?
         };
         let certified = certificate.read(&secrets).map_err(|error| as_set(&error))?;
         let health = CertificateHealth::default();
@@ -174,10 +173,8 @@ fn secret_file(settings: &Settings, host: IpAddr) -> Result<Option<PathBuf>, Sta
     }
     let has_others = !settings.join.is_empty() || settings.bootstrap_expect > 0;
     if has_others || settings.data_dir.join(IDENTITY_FILE).exists() {
-        let reached = match host.is_loopback() {
-            true => "is not trusted (`trust_loopback`)",
-            false => "can be reached by others",
-        };
+        let reached =
+            if host.is_loopback() { "is not trusted (`trust_loopback`)" } else { "can be reached by others" };
         return Err(StartupError::AsItIsSet(format!(
             "host {} {reached}, and this node lacks the secret of its cluster: copy the file that `starling secret show` prints on another node, or that `starling secret new` has made for all, and name it with --secret-file; or give --insecure if everyone who can reach it may do everything",
             settings.host

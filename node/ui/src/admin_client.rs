@@ -193,9 +193,10 @@ impl AdminApi {
     /// The newest events, from new to old.
     pub(crate) async fn newest_events(&self) -> Result<Arc<Vec<EventRecord>>, Status> {
         self.check("Events")?;
-        let (timeout, lasts) = match self.auth.models.are_all() {
-            true => (LEADER_TIMEOUT, LEADER_ANSWER_LASTS),
-            false => (SEARCH_MAX, SEARCH_LASTS),
+        let (timeout, lasts) = if self.auth.models.are_all() {
+            (LEADER_TIMEOUT, LEADER_ANSWER_LASTS)
+        } else {
+            (SEARCH_MAX, SEARCH_LASTS)
         };
         // Only newer ones are read, since their file may be long.
         let known = self.leader.events.last().await.unwrap_or_default();

@@ -162,9 +162,12 @@ async fn with_answers(
     };
     let contacts = api.all_resources("Contact").await?.into_iter().map(|contact| contact.name).collect();
     let answers = Deliveries::of(answers.iter().rev());
-    let happened = |change: &ResourceChange| match change.log_index >= known_from {
-        true => AlertChange::of(change, answers.recipients(change, &contacts)),
-        false => AlertChange::of(change, Default::default()),
+    let happened = |change: &ResourceChange| {
+        if change.log_index >= known_from {
+            AlertChange::of(change, answers.recipients(change, &contacts))
+        } else {
+            AlertChange::of(change, Default::default())
+        }
     };
     Ok(changes.iter().map(happened).collect())
 }

@@ -60,28 +60,24 @@ async fn gather(api: &AdminApi, id: String, wants_record: bool) -> Result<Decide
     let noted = records.as_ref().ok().and_then(|records| records.first());
     let model =
         if model.is_empty() { noted.map_or("", |noted| noted.model.as_str()) } else { model.as_str() };
-    let (recorded, factors) = match wants_record && !model.is_empty() {
-        true => {
-            let question =
-                |columns| question_of(columns, model, &decision, noted.map(|noted| noted.arrived_unix_us));
-            let recorded = async {
-                match rows(api, question(WITH_THUMBNAILS)).await {
-                    // The log has no inputs, or no outputs.
-                    Err(status) if status.code() == Code::InvalidArgument => rows(api, question("*")).await,
-                    recorded => recorded,
-                }
-            };
-            let factors = async {
-                let request = DecisionFactorsRequest { decision: id.clone(), top: 0 };
-                match are_declared(api, model).await {
-                    true => Some(api.decision_factors(request).await),
-                    false => None,
-                }
-            };
-            let (recorded, factors) = tokio::join!(recorded, factors);
-            (Some(recorded), factors)
-        }
-        false => (None, None),
+    let (recorded, factors) = if wants_record && !model.is_empty() {
+        let question =
+            |columns| question_of(columns, model, &decision, noted.map(|noted| noted.arrived_unix_us));
+        let recorded = async {
+            match rows(api, question(WITH_THUMBNAILS)).await {
+                // The log has no inputs, or no outputs.
+                Err(status) if status.code() == Code::InvalidArgument => rows(api, question("*")).await,
+                recorded => recorded,
+            }
+        };
+        let factors = async {
+            let request = DecisionFactorsRequest { decision: id.clone(), top: 0 };
+            if are_declared(api, model).await { Some(api.decision_factors(request).await) } else { None }
+        };
+        let (recorded, factors) = tokio::join!(recorded, factors);
+        (Some(recorded), factors)
+    } else {
+        (None, None)
     };
     Ok(Decided { id, why, records, recorded, factors })
 }

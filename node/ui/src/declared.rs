@@ -33,9 +33,10 @@ pub(super) fn text(document: &str, is_json: bool) -> String {
     if let Some(hash) = document.pointer_mut("/spec/sha256") {
         *hash = "not shown".into();
     }
-    let written = match is_json {
-        true => serde_json::to_string_pretty(&document).ok(),
-        false => serde_saphyr::to_string(&document).ok(),
+    let written = if is_json {
+        serde_json::to_string_pretty(&document).ok()
+    } else {
+        serde_saphyr::to_string(&document).ok()
     };
     written.unwrap_or_default().trim_end().to_owned()
 }

@@ -25,9 +25,10 @@ const COLUMNS: [ColumnDef<Declared>; 4] = [
         class: "",
         key: |(resource, _)| SortKey::Text(resource.name.clone()),
         cell: |(resource, _), view| {
-            Some(match has_pages(resource.plural) {
-                true => resources::link(resource, view),
-                false => html! { (resource.name) },
+            Some(if has_pages(resource.plural) {
+                resources::link(resource, view)
+            } else {
+                html! { (resource.name) }
             })
         },
     },

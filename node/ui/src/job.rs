@@ -141,9 +141,10 @@ impl Job {
             let is_same = run.began.is_empty() || run.revision == self.revision;
             matches!(run.state, RunStage::Failed | RunStage::Cancelled) && is_same
         };
-        match self.runs.last().is_some_and(can_go_on) {
-            true => vec![JobAction::Resume, JobAction::Run],
-            false => vec![JobAction::Run],
+        if self.runs.last().is_some_and(can_go_on) {
+            vec![JobAction::Resume, JobAction::Run]
+        } else {
+            vec![JobAction::Run]
         }
     }
 
@@ -206,12 +207,11 @@ async fn gather(api: &AdminApi, name: String, span_s: u64) -> Result<Job, Status
     let question = GetResourceRequest { kind: JOBS.plural.to_owned(), name, stale: true };
     let job = api.get_resource(question).await?;
     let spec: Option<Spec> = starling_control::resources::document::spec(&job.document);
-    let series = match spec.as_ref().is_some_and(Spec::is_stream) {
-        true => {
-            let about = Some(About::Job(job.name.clone()));
-            Some(api.series(SeriesRequest { about, span_s, ..SeriesRequest::default() }).await)
-        }
-        false => None,
+    let series = if spec.as_ref().is_some_and(Spec::is_stream) {
+        let about = Some(About::Job(job.name.clone()));
+        Some(api.series(SeriesRequest { about, span_s, ..SeriesRequest::default() }).await)
+    } else {
+        None
     };
     let (runs, revision, document) = (RunView::recent(&job), job.revision, job.document.clone());
     let missing_dates = RunView::missing_dates(&job);

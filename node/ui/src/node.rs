@@ -237,11 +237,10 @@ pub(super) async fn remove(
             return Ok(visit.done(&["nodes"]).await?.into_response());
         }
     };
-    let (title, button, request) = match is_refusal {
-        true => {
-            (format!("Removing node {node_id} may lose data"), "Remove anyway", Uuid::now_v7().to_string())
-        }
-        false => (format!("Node {node_id} is being removed"), "Wait for the result", request),
+    let (title, button, request) = if is_refusal {
+        (format!("Removing node {node_id} may lose data"), "Remove anyway", Uuid::now_v7().to_string())
+    } else {
+        (format!("Node {node_id} is being removed"), "Wait for the result", request)
     };
     let (view, id) = (&visit.view, node_id.to_string());
     let content = html! {

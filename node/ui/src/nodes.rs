@@ -150,21 +150,22 @@ fn used(share: f64) -> Markup {
 
 pub(super) fn drain_or_undrain(node: &NodeRow, view: &PageContext) -> PageAction<'static> {
     let id = &node.id;
-    let (verb, call, button, question, follows) = match node.is_draining {
-        false => (
-            "drain",
-            "DrainNode",
-            "Drain",
-            format!("Drain node {id}?"),
-            "Other nodes take over its requests and, if it is the leader, the leadership. It keeps its vote.",
-        ),
-        true => (
+    let (verb, call, button, question, follows) = if node.is_draining {
+        (
             "undrain",
             "UndrainNode",
             "Undrain",
             format!("Undrain node {id}?"),
             "It gets requests as soon as it has loaded its versions.",
-        ),
+        )
+    } else {
+        (
+            "drain",
+            "DrainNode",
+            "Drain",
+            format!("Drain node {id}?"),
+            "Other nodes take over its requests and, if it is the leader, the leadership. It keeps its vote.",
+        )
     };
     PageAction {
         id: format!("{verb}-{id}"),

@@ -55,9 +55,10 @@ pub(super) fn place<'a>(
     mut covered: Vec<LabelBox>,
 ) -> Vec<PlacedLabel> {
     let place = |(x, text): (f64, &str)| {
-        let text = match text.chars().count() > CHARACTERS_MAX {
-            true => text.chars().take(CHARACTERS_MAX - 1).chain(['…']).collect(),
-            false => text.to_owned(),
+        let text = if text.chars().count() > CHARACTERS_MAX {
+            text.chars().take(CHARACTERS_MAX - 1).chain(['…']).collect()
+        } else {
+            text.to_owned()
         };
         let (line, is_left_of_line) = (x * WIDTH_MIN_PX / 100.0, x > 50.0);
         let left = if is_left_of_line { line - width(&text) } else { line };

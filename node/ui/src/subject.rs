@@ -33,9 +33,10 @@ pub(super) fn reason(finding: &Finding) -> &str {
 
 /// All things that a finding is about, such as `version eta v5`.
 pub(super) fn subjects(finding: &Finding) -> Vec<String> {
-    match finding.subjects.is_empty() {
-        true => vec![format!("{} {}", finding.kind, finding.name)],
-        false => finding.subjects.clone(),
+    if finding.subjects.is_empty() {
+        vec![format!("{} {}", finding.kind, finding.name)]
+    } else {
+        finding.subjects.clone()
     }
 }
 

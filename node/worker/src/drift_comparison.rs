@@ -392,9 +392,12 @@ where
         if sample.source.rows < ROWS_MIN {
             return Ok(sample);
         }
-        let at_most = |most: u64| match sample.source.rows > most {
-            true => format!("SELECT {wildcards} FROM {table} AND random() < {}", most as f64 / rows),
-            false => format!("SELECT {wildcards} FROM {table}"),
+        let at_most = |most: u64| {
+            if sample.source.rows > most {
+                format!("SELECT {wildcards} FROM {table} AND random() < {}", most as f64 / rows)
+            } else {
+                format!("SELECT {wildcards} FROM {table}")
+            }
         };
         let (all, few) = (at_most(ROWS_MAX), at_most(FILE_ROWS_MAX));
         if selected.columns.is_empty() {

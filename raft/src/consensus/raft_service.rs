@@ -77,11 +77,12 @@ impl RaftService {
     fn electable(&self, request: &peer::VoteRequest) -> Result<VoteRequest<TypeConfig>, Status> {
         let own_vote = self.served()?.consensus.raft().metrics().borrow_watched().vote;
         let request = wire::vote_request_from_wire(request, own_vote).map_err(malformed)?;
-        match self.served()?.stale_disk.may_vote_for(request.last_log_id) {
-            true => Ok(request),
-            false => Err(Status::unavailable(
+        if self.served()?.stale_disk.may_vote_for(request.last_log_id) {
+            Ok(request)
+        } else {
+            Err(Status::unavailable(
                 "the disk of this node is an older copy of itself, and the candidate lacks entries that it had",
-            )),
+            ))
         }
     }
 }

@@ -155,9 +155,10 @@ fn next_state(now: CopyState, missing: Option<LogId>, followed_to: Option<LogId>
         (_, Some(acknowledged)) => CopyState::Voter { acknowledged, since: Instant::now() },
         (CopyState::Whole, None) => CopyState::Whole,
         (CopyState::Voter { acknowledged, .. } | CopyState::CatchingUp { acknowledged }, None) => {
-            match followed_to >= Some(acknowledged) {
-                true => CopyState::Whole,
-                false => CopyState::CatchingUp { acknowledged },
+            if followed_to >= Some(acknowledged) {
+                CopyState::Whole
+            } else {
+                CopyState::CatchingUp { acknowledged }
             }
         }
     }

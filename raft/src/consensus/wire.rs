@@ -36,9 +36,10 @@ pub fn vote_to_wire(vote: &Vote) -> peer::Vote {
 
 pub fn vote_from_wire(vote: Option<&peer::Vote>) -> Result<Vote, WireError> {
     let vote = vote.ok_or(WireError::Missing("vote"))?;
-    Ok(match vote.committed {
-        true => Vote::new_committed(vote.term, vote.node_id),
-        false => Vote::new(vote.term, vote.node_id),
+    Ok(if vote.committed {
+        Vote::new_committed(vote.term, vote.node_id)
+    } else {
+        Vote::new(vote.term, vote.node_id)
     })
 }
 

@@ -209,10 +209,7 @@ async fn follow(
                 let is_this_process = entry.node_id == own.node_id
                     && entry.generation == own.generation
                     && entry.gossip_address == own.gossip_address;
-                match is_this_process {
-                    true => own.peer = entry.peer,
-                    false => others.push(entry),
-                }
+                if is_this_process { own.peer = entry.peer } else { others.push(entry) }
             }
             settle(&own, others)
         };

@@ -93,9 +93,10 @@ pub(crate) fn crashes(ops: &[Op], crashes_max: usize, lied_about: Option<FileId>
             add(BTreeSet::new(), None, &mut always);
             add(unsynced.iter().copied().collect(), None, &mut always);
             for position in 0..unsynced.len().min(SINGLE_LOSSES_MAX) {
-                let one = match unsynced.len() <= SINGLE_LOSSES_MAX {
-                    true => unsynced[position],
-                    false => unsynced[dice.roll(unsynced.len())],
+                let one = if unsynced.len() <= SINGLE_LOSSES_MAX {
+                    unsynced[position]
+                } else {
+                    unsynced[dice.roll(unsynced.len())]
                 };
                 add(BTreeSet::from([one]), None, &mut sampled);
             }

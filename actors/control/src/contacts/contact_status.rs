@@ -138,14 +138,14 @@ pub(super) fn forgotten<'a>(
     let forget = |contact: &Arc<Resource>| {
         let (last, detail) = LastDelivery::of(contact)?;
         let has_failed = last.verdict(contact).is_some_and(|verdict| verdict.is_err());
-        let is_kept = match has_failed {
-            true => !facts.unreadable.contains_key(&contact.revision),
+        let is_kept = if has_failed {
+            !facts.unreadable.contains_key(&contact.revision)
+        } else if is_failing(contact) {
             // The message is kept until the status no longer says that the contact fails.
-            false if is_failing(contact) => true,
-            false => {
-                kept += 1;
-                kept <= KEPT_MAX
-            }
+            true
+        } else {
+            kept += 1;
+            kept <= KEPT_MAX
         };
         (!is_kept).then(|| last_delivery::update(contact, Arc::clone(&detail.text), true))
     };

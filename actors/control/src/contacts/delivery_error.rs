@@ -81,12 +81,12 @@ impl UndeliveredMail {
         let is_first = *self == Self::default();
         let missed =
             Self { never: self.never.clone().into_iter().chain(now.never).collect(), later: now.later };
-        match missed == Self::default() {
-            true => Ok(()),
-            false if has_told_somebody || !is_first => Err(DeliveryError::Partly(missed)),
-            false => {
-                Err(DeliveryError::Mail { is_final: missed.later.is_empty(), reason: missed.to_string() })
-            }
+        if missed == Self::default() {
+            Ok(())
+        } else if has_told_somebody || !is_first {
+            Err(DeliveryError::Partly(missed))
+        } else {
+            Err(DeliveryError::Mail { is_final: missed.later.is_empty(), reason: missed.to_string() })
         }
     }
 }

@@ -90,14 +90,15 @@ impl NotificationDispatcher {
     /// messages, whichever nodes send them.
     async fn write_down(&self, told: &Resource, message: &Message, outcome: &Result<(), DeliveryError>) {
         for _ in 0..WRITES_MAX {
-            let applied = match self.consensus.status().is_leader {
-                true => self.consensus.applied(),
-                false => match self.consensus.linearize(READ_TIMEOUT).await {
+            let applied = if self.consensus.status().is_leader {
+                self.consensus.applied()
+            } else {
+                match self.consensus.linearize(READ_TIMEOUT).await {
                     Ok(applied) => applied,
                     Err(error) => {
                         return tracing::warn!(contact = %told.key.name, %error, "the result of a notification was not recorded");
                     }
-                },
+                }
             };
             let now = applied.state.resources.get(&told.key).filter(|now| now.uid == told.uid);
             let news = now.and_then(|now| last_delivery::changed(told, now, message, outcome));

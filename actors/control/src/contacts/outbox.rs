@@ -174,9 +174,10 @@ impl Outbox {
                     return SendOutcome::Obsolete;
                 }
                 let is_over = queue.unanswered >= UNANSWERED_TRIES_MAX;
-                match now.saturating_duration_since(added) < TRIED_FOR && !is_over {
-                    true => return SendOutcome::Retried,
-                    false => SendOutcome::GivenUp,
+                if now.saturating_duration_since(added) < TRIED_FOR && !is_over {
+                    return SendOutcome::Retried;
+                } else {
+                    SendOutcome::GivenUp
                 }
             }
             Err(error) if error.is_partial() => SendOutcome::Delivered,

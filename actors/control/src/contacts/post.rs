@@ -76,9 +76,10 @@ fn request(url: &str, headers: &[(&'static str, String)], body: String) -> Resul
     for (name, value) in headers {
         let name = HeaderName::try_from(*name).map_err(|error| invalid(&error))?;
         let value = HeaderValue::try_from(value).map_err(|error| invalid(&error))?;
-        request = match name == AUTHORIZATION {
-            true => request.credentials(&Credentials::headers(&url, [(name, value)])),
-            false => request.header(name, value),
+        request = if name == AUTHORIZATION {
+            request.credentials(&Credentials::headers(&url, [(name, value)]))
+        } else {
+            request.header(name, value)
         };
     }
     Ok(request)

@@ -23,9 +23,10 @@ pub struct Slack {
 pub(super) fn body(message: &Message) -> Value {
     let Message { title, why, labels, command, runbook, .. } = message;
     let sentence = if why.is_empty() { title.clone() } else { format!("{title}: {why}") };
-    let section = match why.is_empty() {
-        true => format!("*{}*", escaped(title)),
-        false => format!("*{}*\n{}", escaped(title), escaped(why)),
+    let section = if why.is_empty() {
+        format!("*{}*", escaped(title))
+    } else {
+        format!("*{}*\n{}", escaped(title), escaped(why))
     };
     let markdown = |text: &str, max| json!({ "type": "mrkdwn", "text": shortened(text, max) });
     let fields = labels.iter().map(|(name, value)| format!("*{name}*\n{}", escaped(value)));

@@ -103,10 +103,7 @@ impl ReplicatedLog for Seat {
     }
 
     async fn catch_up(&self, _timeout: Duration) -> Result<(), String> {
-        match self.world.has_no_quorum.load(Ordering::SeqCst) {
-            true => Err("no quorum".to_owned()),
-            false => Ok(()),
-        }
+        if self.world.has_no_quorum.load(Ordering::SeqCst) { Err("no quorum".to_owned()) } else { Ok(()) }
     }
 
     async fn propose(&self, sealed: &SealedDelta, _timeout: Duration) -> Result<(), DeltaError> {

@@ -52,9 +52,10 @@ impl JournalState {
         let (mut sealed, mut open) = (VecDeque::new(), Delta::default());
         for stored in &checkpoint.deltas {
             let Some(delta) = stored.delta() else { return Ok(None) };
-            match stored.number < checkpoint.next_delta {
-                true => sealed.push_back(SealedDelta { number: stored.number, delta }),
-                false => open = delta,
+            if stored.number < checkpoint.next_delta {
+                sealed.push_back(SealedDelta { number: stored.number, delta })
+            } else {
+                open = delta
             }
         }
         let number = |boot, sequence| DecisionNumber { boot, sequence };
@@ -138,10 +139,7 @@ impl JournalState {
 
     /// Returns the account of a node's decisions, and creates it if needed.
     pub(super) fn account(&mut self, disk: &impl FileStore, home: NodeId) -> io::Result<&mut RewardAccount> {
-        match home == self.home {
-            true => Ok(&mut self.own),
-            false => Ok(&mut self.inheritance(disk, home)?.account),
-        }
+        if home == self.home { Ok(&mut self.own) } else { Ok(&mut self.inheritance(disk, home)?.account) }
     }
 
     fn inheritance(&mut self, disk: &impl FileStore, home: NodeId) -> io::Result<&mut InheritedAccount> {

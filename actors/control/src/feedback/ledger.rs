@@ -151,11 +151,10 @@ impl RewardRule {
             return Ok(*reward);
         }
         let known: Vec<&str> = self.labels.keys().take(10).map(String::as_str).collect();
-        Err(NoReward::OutOfRange(match known.is_empty() {
-            true => "the label counts for nothing: this rollout names no labels; send a value".to_owned(),
-            false => {
-                format!("the label is none of those that this rollout names: {}", known.join(", "))
-            }
+        Err(NoReward::OutOfRange(if known.is_empty() {
+            "the label counts for nothing: this rollout names no labels; send a value".to_owned()
+        } else {
+            format!("the label is none of those that this rollout names: {}", known.join(", "))
         }))
     }
 }

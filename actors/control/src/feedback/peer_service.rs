@@ -139,9 +139,10 @@ impl FeedbackForwarder for PeerForwarder {
         let answer = answer.map_err(|_| format!("no answer within {timeout:?}"))?;
         let results = answer.map_err(|status| status.message().to_owned())?.into_inner().results;
         let answers: Vec<Receipt> = results.into_iter().filter_map(answer_from_wire).collect();
-        match answers.len() == count {
-            true => Ok(answers),
-            false => Err(format!("{} answers to {count} pieces of feedback", answers.len())),
+        if answers.len() == count {
+            Ok(answers)
+        } else {
+            Err(format!("{} answers to {count} pieces of feedback", answers.len()))
         }
     }
 }

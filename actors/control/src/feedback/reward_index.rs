@@ -168,12 +168,11 @@ impl RewardIndex {
     fn chunk(&mut self, disk: &impl FileStore, id: ChunkId) -> io::Result<&mut Chunk> {
         self.uses += 1;
         if !self.chunks.contains_key(&id) {
-            let chunk = match self.files.contains_key(&id) {
-                true => {
-                    let file = id.file(&self.folder);
-                    Chunk::from_bytes(&file, &disk.read(&file)?)?
-                }
-                false => Chunk::default(),
+            let chunk = if self.files.contains_key(&id) {
+                let file = id.file(&self.folder);
+                Chunk::from_bytes(&file, &disk.read(&file)?)?
+            } else {
+                Chunk::default()
             };
             self.chunks.insert(id.clone(), chunk);
         }

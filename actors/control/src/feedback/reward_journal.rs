@@ -475,9 +475,10 @@ impl<D: FileStore> RewardJournal<D> {
         }
         let is_looked_at = is_looked_at(feedback, moment.ledger);
         if let Some(inheritance) = self.journal_state.inherited.get_mut(&key.home) {
-            let reward_state = match is_looked_at {
-                true => inheritance.account.rewarded.state(&self.disk, key)?,
-                false => RewardState::default(),
+            let reward_state = if is_looked_at {
+                inheritance.account.rewarded.state(&self.disk, key)?
+            } else {
+                RewardState::default()
             };
             let times = &inheritance.account.times;
             let counted = times.of(key.decision).or_else(|| times.newest());
@@ -510,9 +511,10 @@ impl<D: FileStore> RewardJournal<D> {
 
     /// Number of the delta with which all rewards so far are committed; 0 if they already are.
     fn last_delta(&self) -> u64 {
-        match self.journal_state.open.is_empty() {
-            false => self.journal_state.next_delta,
-            true => self.journal_state.sealed.back().map_or(0, |sealed| sealed.number),
+        if self.journal_state.open.is_empty() {
+            self.journal_state.sealed.back().map_or(0, |sealed| sealed.number)
+        } else {
+            self.journal_state.next_delta
         }
     }
 

@@ -97,9 +97,10 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 fn item(sequence: u64, retract: bool, quarters: i8) -> Feedback {
-    match retract {
-        true => retraction(sequence),
-        false => Feedback { said: RewardInput::Number(f64::from(quarters) / 4.0), ..feedback(sequence) },
+    if retract {
+        retraction(sequence)
+    } else {
+        Feedback { said: RewardInput::Number(f64::from(quarters) / 4.0), ..feedback(sequence) }
     }
 }
 
@@ -210,9 +211,10 @@ proptest! {
                 let cell = |cluster| DeltaCell {
                     rollout: rollout.clone(), started_at, arm: arm.arm, epoch, slice, cluster, metric: DECISIONS,
                 };
-                let counted = match by_unit {
-                    true => home.count_requests(Vec::new(), (0..*requests).map(|unit| (cell(unit as u8), 1)), at, decided),
-                    false => home.count_requests(vec![(arm.clone(), decided)], [], at, decided),
+                let counted = if by_unit {
+                    home.count_requests(Vec::new(), (0..*requests).map(|unit| (cell(unit as u8), 1)), at, decided)
+                } else {
+                    home.count_requests(vec![(arm.clone(), decided)], [], at, decided)
                 };
                 if counted.and_then(|()| home.maintain(at, decided)).is_err() {
                     break;

@@ -161,13 +161,14 @@ impl Learner {
         let found = numbered.clone().find(|(_, (name, _))| name == metric);
         found.map(|(number, (_, rule))| (number, rule)).ok_or_else(|| {
             let known: Vec<&str> = numbered.map(|(_, (name, _))| name.as_str()).collect();
-            NoCredit::NoSuchMetric(match known.is_empty() {
-                true => format!("rollout '{}' has no guardrails: leave the metric out", self.name),
-                false => format!(
+            NoCredit::NoSuchMetric(if known.is_empty() {
+                format!("rollout '{}' has no guardrails: leave the metric out", self.name)
+            } else {
+                format!(
                     "metric '{metric}' is none of those that rollout '{}' names: {}",
                     self.name,
                     known.join(", ")
-                ),
+                )
             })
         })
     }
@@ -276,9 +277,10 @@ fn rule_of(reward: &Reward) -> RewardRule {
         RewardKind::Bounded { floor, ceiling } => (fixed(floor), fixed(ceiling), false),
         RewardKind::Unbounded => (least, most, false),
     };
-    let labels = match reward.labels.is_empty() {
-        true => [("true".to_owned(), Fixed::ONE), ("false".to_owned(), Fixed::ZERO)].into(),
-        false => reward.labels.iter().map(|(label, counts)| (label.clone(), fixed(*counts))).collect(),
+    let labels = if reward.labels.is_empty() {
+        [("true".to_owned(), Fixed::ONE), ("false".to_owned(), Fixed::ZERO)].into()
+    } else {
+        reward.labels.iter().map(|(label, counts)| (label.clone(), fixed(*counts))).collect()
     };
     RewardRule { floor, ceiling, only_ends, labels }
 }

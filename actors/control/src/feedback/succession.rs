@@ -124,10 +124,13 @@ async fn listen(
     nodes: BTreeSet<NodeId>,
 ) -> Result<(), NotHeard> {
     let known = following.clone();
-    let start = |node: &NodeId| match known.nodes.contains(node) {
-        true => known.until,
-        // The log has no credits for a node before it joined.
-        false => LogIndex::new(node.get().saturating_sub(NODE_ID_OFFSET)),
+    let start = |node: &NodeId| {
+        if known.nodes.contains(node) {
+            known.until
+        } else {
+            // The log has no credits for a node before it joined.
+            LogIndex::new(node.get().saturating_sub(NODE_ID_OFFSET))
+        }
     };
     let Some(mut next) = nodes.iter().map(start).min() else { return Ok(()) };
     let newest_delta = replicated.newest_delta();

@@ -123,9 +123,12 @@ impl Client {
         let (head, body) = response.into_parts();
         let body = timeout(request.timeout, Limited::new(body, request.body_bytes_max).collect()).await;
         let body = body.map_err(|_| failed(&url, ErrorKind::Timeout(request.timeout)))?;
-        let body = body.map_err(|error| match error.is::<LengthLimitError>() {
-            true => failed(&url, too_large(request)),
-            false => failed(&url, ErrorKind::Interrupted(innermost(&*error).to_string())),
+        let body = body.map_err(|error| {
+            if error.is::<LengthLimitError>() {
+                failed(&url, too_large(request))
+            } else {
+                failed(&url, ErrorKind::Interrupted(innermost(&*error).to_string()))
+            }
         })?;
         let (trailers, secrets) = (body.trailers().cloned().unwrap_or_default(), request.secrets(&url));
         Ok(Response {
@@ -231,9 +234,10 @@ fn follows(request: &Request, status: StatusCode, next: &Url) -> bool {
 fn resolve(from: &Url, target: &str) -> Result<Url, HttpError> {
     let invalid = |reason: &str| failed(from, ErrorKind::InvalidResponse(reason.to_owned()));
     let next = from.join(target).map_err(|_| invalid("it leads to an invalid address"))?;
-    match next.scheme() == "https" || (next.scheme(), from.scheme()) == ("http", "http") {
-        true => Ok(without_user(&next)),
-        false => Err(invalid("it leads to an address without TLS")),
+    if next.scheme() == "https" || (next.scheme(), from.scheme()) == ("http", "http") {
+        Ok(without_user(&next))
+    } else {
+        Err(invalid("it leads to an address without TLS"))
     }
 }
 

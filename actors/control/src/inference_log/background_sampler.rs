@@ -70,9 +70,10 @@ impl InferenceLogInner {
                     details.extend(frozen::removal(&declared, version));
                 }
             }
-            let frozen = match missing.is_empty() {
-                true => Ok(Vec::new()),
-                false => self.freeze(state, &declared, &factors, &model, &missing).await,
+            let frozen = if missing.is_empty() {
+                Ok(Vec::new())
+            } else {
+                self.freeze(state, &declared, &factors, &model, &missing).await
             };
             let why = match frozen {
                 Ok(frozen) => {

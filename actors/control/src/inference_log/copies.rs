@@ -419,9 +419,10 @@ pub(super) fn replace_tables(
 ) -> io::Result<()> {
     let fetched = tables_in(incoming, choice)?;
     for table in fetched.union(&tables_in(copy, choice)?).filter(|table| is_newer(table)) {
-        match fetched.contains(table) {
-            true => replace(&copy.join(table), &incoming.join(table))?,
-            false => fs::remove_dir_all(copy.join(table))?,
+        if fetched.contains(table) {
+            replace(&copy.join(table), &incoming.join(table))?
+        } else {
+            fs::remove_dir_all(copy.join(table))?
         }
     }
     // The stamps that are written next must not be durable before the tables are.

@@ -121,9 +121,10 @@ fn readings(cluster: &ClusterView<'_>, read: fn(ObjectRef, &Drift) -> Option<Rea
         let about = ObjectRef::model(model.name.as_str());
         let is_incomplete = known.get(&model.id).is_some_and(|drift| drift.incomplete);
         let Some(reading) = known.get(&model.id).and_then(|drift| read(about.clone(), drift)) else {
-            let why = match logged.contains(model.name.as_str()) {
-                true => "too few predictions have been logged and compared so far",
-                false => "inference logging (`capture`) is off for this model",
+            let why = if logged.contains(model.name.as_str()) {
+                "too few predictions have been logged and compared so far"
+            } else {
+                "inference logging (`capture`) is off for this model"
             };
             return Reading { why: why.to_owned(), is_incomplete, ..Reading::amount(about, None) };
         };

@@ -247,9 +247,10 @@ impl InferenceLogInner {
 
     async fn kept_copies_on(&self, nodes: &[NodeId]) -> KeptCopies {
         let list = |node: NodeId| async move {
-            match node == self.consensus.node_id() {
-                true => (node, self.kept_copies().ok()),
-                false => (node, peers::list_copies(&self.peers, node).await.ok()),
+            if node == self.consensus.node_id() {
+                (node, self.kept_copies().ok())
+            } else {
+                (node, peers::list_copies(&self.peers, node).await.ok())
             }
         };
         join_all(nodes.iter().copied().map(list)).await.into_iter().collect()

@@ -110,9 +110,10 @@ impl InferenceLog {
         let needs_copy =
             record.config.place.is_none() && !state.members.get(member).is_some_and(|it| is_non_voting(it));
         let ask = |holder: NodeId| async move {
-            match holder == me {
-                true => record.stamps_of(member),
-                false => peers::list_copies(&record.peers, holder).await.ok()?.remove(&member),
+            if holder == me {
+                record.stamps_of(member)
+            } else {
+                peers::list_copies(&record.peers, holder).await.ok()?.remove(&member)
             }
         };
         let newest_copy = if needs_copy && handed_over.is_some() {
@@ -231,9 +232,10 @@ impl InferenceLogInner {
     }
 
     pub(super) fn check_not_sealed(&self) -> Result<(), InferenceLogError> {
-        match self.is_sealed.load(Ordering::SeqCst) {
-            true => Err(InferenceLogError::Failed("the node is leaving the cluster".to_owned())),
-            false => Ok(()),
+        if self.is_sealed.load(Ordering::SeqCst) {
+            Err(InferenceLogError::Failed("the node is leaving the cluster".to_owned()))
+        } else {
+            Ok(())
         }
     }
 

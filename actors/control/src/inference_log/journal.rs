@@ -364,9 +364,12 @@ impl Writer {
         let mut queued = queued.into_iter().peekable();
         while let Some((noted, waiter)) = queued.next() {
             encoded.needs_sync |= waiter.is_some() && !matches!(noted, Queued::Group(_));
-            let mut entries_of = |all: Vec<CaptureEntry>| match may_join {
-                true => joined_rows::entries(all, &hasher, rules).collect(),
-                false => all.into_iter().map(|noted| (entry(noted, &hasher, rules), 1)).collect(),
+            let mut entries_of = |all: Vec<CaptureEntry>| {
+                if may_join {
+                    joined_rows::entries(all, &hasher, rules).collect()
+                } else {
+                    all.into_iter().map(|noted| (entry(noted, &hasher, rules), 1)).collect()
+                }
             };
             let entries: Vec<(Entry, u64)> = match noted {
                 Queued::Built(entries) => entries.into_iter().map(|entry| (entry, 1)).collect(),

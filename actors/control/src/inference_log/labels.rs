@@ -43,9 +43,10 @@ impl FeedbackEntries {
                     let receipt = models.label(&label, &mut add);
                     // The reward needs no inference log.
                     let model = models.names.get(&feedback.decision.model_id);
-                    match model.is_some_and(|model| Ranking::of_model(state, model).is_some()) {
-                        true => models.feedback(&feedback, &mut add).map(|()| feedback),
-                        false => Err(receipt),
+                    if model.is_some_and(|model| Ranking::of_model(state, model).is_some()) {
+                        models.feedback(&feedback, &mut add).map(|()| feedback)
+                    } else {
+                        Err(receipt)
                     }
                 }
             }

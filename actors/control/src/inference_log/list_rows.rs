@@ -54,10 +54,10 @@ pub(super) fn spread(logged: &mut Prediction, list: &ServedList, version: &Route
         }
         let is_of_items = list.item_axis.is_in(declared);
         tensor.depth = depth(declared, is_of_items);
-        let outcome = match is_of_items {
-            true if tensor.shape[0] == rows => Ok(()),
-            true => Err(Reason::OtherLength),
-            false => repeat(tensor, declared, rows as usize, &mut room),
+        let outcome = if is_of_items {
+            if tensor.shape[0] == rows { Ok(()) } else { Err(Reason::OtherLength) }
+        } else {
+            repeat(tensor, declared, rows as usize, &mut room)
         };
         outcome.map_err(|reason| omissions.push(omission(&tensor.name, reason))).is_ok()
     };

@@ -49,9 +49,10 @@ impl InferenceLogInner {
     pub(super) fn note_on_losses(&self, models: &[&str], period: &Period) -> Option<String> {
         let state = self.consensus.applied().state;
         let journal_lasts = self.config.interval * 2 + NOTICED_WITHIN;
-        let gap = |loss: &Loss| match self.config.place.is_some() || loss.is_non_voting {
-            true => gap_of_journal(loss, journal_lasts),
-            false => {
+        let gap = |loss: &Loss| {
+            if self.config.place.is_some() || loss.is_non_voting {
+                gap_of_journal(loss, journal_lasts)
+            } else {
                 let restored = predecessors::writer_of(&state, loss.index)
                     .and_then(|cluster| self.stamps_of(id_in_later_clusters(cluster.uuid(), loss.node_id)));
                 let stamps = restored.or_else(|| self.stamps_of(loss.node_id)).unwrap_or_default();

@@ -178,9 +178,10 @@ impl PeerRecord for PeerRecordService {
     ) -> Result<Response<ForgetHereResponse>, Status> {
         let record = self.record()?;
         let ForgetHereRequest { model, condition, only_copies } = request.into_inner();
-        let forgotten = match only_copies {
-            true => record.drop_copies().await.map(|()| 0),
-            false => record.forget(&model, condition).await,
+        let forgotten = if only_copies {
+            record.drop_copies().await.map(|()| 0)
+        } else {
+            record.forget(&model, condition).await
         };
         let rows = forgotten?;
         Ok(Response::new(ForgetHereResponse { rows }))

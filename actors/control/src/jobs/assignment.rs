@@ -95,9 +95,12 @@ pub(super) fn assignments(job: &Arc<Resource>, me: Assignee) -> Vec<Arc<Assignme
             RunStage::Planning if run.run.on == Some(me) => vec![AssignmentKind::Plan],
             RunStage::Committing if run.run.on == Some(me) => vec![AssignmentKind::Commit],
             RunStage::Scoring => {
-                let kind = |number: u64| match is_stream {
-                    true => Some(AssignmentKind::Consume(number)),
-                    false => u32::try_from(number).ok().map(AssignmentKind::Score),
+                let kind = |number: u64| {
+                    if is_stream {
+                        Some(AssignmentKind::Consume(number))
+                    } else {
+                        u32::try_from(number).ok().map(AssignmentKind::Score)
+                    }
                 };
                 let mine = run.parts.iter().filter(|(_, stored)| stored.part.on == Some(me));
                 mine.filter_map(|(number, _)| kind(*number)).collect()

@@ -41,11 +41,12 @@ pub(super) fn check_filled(address: &str, is_written: bool) -> Result<(), &'stat
     let is_pair = |(name, value): (&str, &str)| {
         !name.is_empty() && !value.is_empty() && is_of(name, "_") && is_of(value, "_.:-")
     };
-    match partition.all(|segment| segment.split_once('=').is_some_and(is_pair)) {
-        true => Ok(()),
-        false => Err(
+    if partition.all(|segment| segment.split_once('=').is_some_and(is_pair)) {
+        Ok(())
+    } else {
+        Err(
             "must name a partition as in db://NAME/TABLE/dt={date}, with letters, digits and `_.:-` in its value",
-        ),
+        )
     }
 }
 

@@ -68,9 +68,10 @@ impl RowRanges {
             // The process may have died for another reason than its rows.
             self.deaths_at_once += 1;
             self.left.push(RowRange { reports_each_batch: true, ..range });
-            return match self.deaths_at_once >= DEATHS_AT_ONCE_MAX {
-                true => Err("before it has scored a row"),
-                false => Ok(()),
+            return if self.deaths_at_once >= DEATHS_AT_ONCE_MAX {
+                Err("before it has scored a row")
+            } else {
+                Ok(())
             };
         };
         self.deaths_at_once = 0;
@@ -92,10 +93,7 @@ impl RowRanges {
             add(end, range.to, false, false);
         }
         self.left.extend(cut.into_iter().rev());
-        match self.deaths >= DEATHS_MAX {
-            true => Err("again and again"),
-            false => Ok(()),
-        }
+        if self.deaths >= DEATHS_MAX { Err("again and again") } else { Ok(()) }
     }
 }
 

@@ -306,9 +306,10 @@ fn termination(parsed: &ParsedJob, stored: &StoredRun, now: SchedulerTime) -> Op
     if let Some(why) = why.or_else(|| run.is_stale.then_some(STALE))
         && (parsed.job.is_some() || resource.is_terminating)
     {
-        return match parsed.job.as_ref().is_some_and(|job| successor::is_needed(parsed, job, stored)) {
-            true => Some(Termination::Replace(why)),
-            false => end(RunStage::Cancelled, why),
+        return if parsed.job.as_ref().is_some_and(|job| successor::is_needed(parsed, job, stored)) {
+            Some(Termination::Replace(why))
+        } else {
+            end(RunStage::Cancelled, why)
         };
     }
     let job = parsed.job.as_ref()?;

@@ -184,9 +184,10 @@ fn is_run_id(id: &str) -> bool {
 pub fn resumable<'a>(job: &Resource, runs: &'a [StoredRun]) -> Result<&'a StoredRun, &'static str> {
     let last = runs.last().filter(|run| run.run.has_failed());
     let last = last.ok_or("has no run to take up again: the last one must have failed or been cancelled")?;
-    match last.run.began.is_empty() || last.run.revision == job.revision.get() {
-        true => Ok(last),
-        false => Err("was changed since that run began; `starling job run` starts another"),
+    if last.run.began.is_empty() || last.run.revision == job.revision.get() {
+        Ok(last)
+    } else {
+        Err("was changed since that run began; `starling job run` starts another")
     }
 }
 
@@ -200,9 +201,10 @@ pub fn resume(job: &Resource, known: &StoredRun, level: FeatureLevel) -> Vec<Det
         Some(_) if must_finish || level < PARTITIONS_SINCE => RunStage::Scoring,
         Some(_) => RunStage::Planning,
     };
-    let warning = match must_finish {
-        true => "it had begun to commit, so it keeps the input of its first try".to_owned(),
-        false => known.run.warning.clone(),
+    let warning = if must_finish {
+        "it had begun to commit, so it keeps the input of its first try".to_owned()
+    } else {
+        known.run.warning.clone()
     };
     // The parts keep their own node seconds, so only the rest is kept here.
     let of_parts: u64 = known.parts.values().map(|part| part.part.node_seconds).sum();

@@ -21,10 +21,11 @@ pub(super) fn is_needed(parsed: &ParsedJob, job: &Job, stored: &StoredRun) -> bo
     parsed.level >= PARTITIONS_SINCE
         && !parsed.resource.is_terminating
         && (run.is_stale || run.is_dated || !run.run_id.is_empty())
-        && match replaces {
-            true => !parsed.runs.iter().any(has_same_output),
+        && if replaces {
+            !parsed.runs.iter().any(has_same_output)
+        } else {
             // The rows may be in the output already.
-            false => !run.has_begun_commit && run.state != RunStage::Committing,
+            !run.has_begun_commit && run.state != RunStage::Committing
         }
 }
 

@@ -105,9 +105,10 @@ mod tests {
         let call = |entities: Vec<Entity>| {
             calls.set(calls.get() + 1);
             std::future::ready(
-                match entities.iter().any(|entity| raises(entity[0].as_u64().unwrap(), calls.get())) {
-                    true => Err(CallFailure::Raised("500".to_owned())),
-                    false => Ok(vec![StoredRow::Found([].into()); entities.len()]),
+                if entities.iter().any(|entity| raises(entity[0].as_u64().unwrap(), calls.get())) {
+                    Err(CallFailure::Raised("500".to_owned()))
+                } else {
+                    Ok(vec![StoredRow::Found([].into()); entities.len()])
                 },
             )
         };

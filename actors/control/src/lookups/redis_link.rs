@@ -71,9 +71,10 @@ pub(super) struct Connector {
 pub(super) async fn stay_connected(connector: Arc<Connector>, link: watch::Sender<Link>) {
     let mut backoff = Backoff::new(RECONNECT_AFTER_MIN, RECONNECT_AFTER_MAX);
     loop {
-        let why = match connector.other_nodes.is_empty() {
-            true => Box::pin(follow_server(&connector, &link)).await,
-            false => Box::pin(follow_cluster(&connector, &link)).await,
+        let why = if connector.other_nodes.is_empty() {
+            Box::pin(follow_server(&connector, &link)).await
+        } else {
+            Box::pin(follow_cluster(&connector, &link)).await
         };
         if matches!(link.send_replace(Link::Down(why)), Link::Up(_)) {
             backoff.reset();
@@ -94,10 +95,12 @@ async fn follow_server(connector: &Connector, link: &watch::Sender<Link>) -> Str
         let is_cluster = tokio::select! {
             biased;
             is_cluster = connector.is_cluster(&mut connection) => is_cluster,
-            () = &mut driver => match connector.knows_no_cluster.swap(true, Relaxed) {
-                true => return CLOSED.to_owned(),
-                false => continue,
-            },
+            () = &mut driver => {
+                if connector.knows_no_cluster.swap(true, Relaxed) {
+                    return CLOSED.to_owned();
+                }
+                continue;
+            }
         };
         if !is_cluster {
             let ended = tokio::select! {
@@ -258,11 +261,10 @@ impl Connector {
         let (host, port) = announced_node(&slots).filter(|(host, _)| !host.is_empty())?;
         let why = self.stream(&address.at((host.clone(), port))).await.err()?;
         let is_of_certificate = why.starts_with(TLS_FAILED) && why.contains("certificate");
-        let cure = match is_of_certificate {
-            true => {
-                "; its certificate must name that address, or set cluster-announce-hostname and `cluster-preferred-endpoint-type hostname` in Redis"
-            }
-            false => "",
+        let cure = if is_of_certificate {
+            "; its certificate must name that address, or set cluster-announce-hostname and `cluster-preferred-endpoint-type hostname` in Redis"
+        } else {
+            ""
         };
         Some(Diagnosis {
             why: format!("the cluster announces a node at {host}:{port}: {why}{cure}"),

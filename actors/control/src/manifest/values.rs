@@ -233,9 +233,10 @@ fn micro(value: &Value) -> Result<Micro, String> {
 }
 
 fn max_drop(value: &Value) -> Result<MaxDrop, String> {
-    match digits(value).ends_with('%') {
-        true => portion(value).map(MaxDrop::Share),
-        false => micro(value).map(MaxDrop::By),
+    if digits(value).ends_with('%') {
+        portion(value).map(MaxDrop::Share)
+    } else {
+        micro(value).map(MaxDrop::By)
     }
 }
 

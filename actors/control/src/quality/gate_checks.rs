@@ -28,14 +28,13 @@ impl Quality {
             }
             let is_ranker = self.ranking(state, model.name.as_str()).is_some();
             if is_ranker != metric.is_of_rankings() {
-                return Err(match is_ranker {
-                    true => format!(
+                return Err(if is_ranker {
+                    format!(
                         "a model with `rank` has no {}; choose ndcg, mrr or hitRate, or set `quality.task`",
                         metric.name()
-                    ),
-                    false => {
-                        format!("{} needs a model with `rank`, and without `quality.task`", metric.name())
-                    }
+                    )
+                } else {
+                    format!("{} needs a model with `rank`, and without `quality.task`", metric.name())
                 });
             }
             if is_ranker {

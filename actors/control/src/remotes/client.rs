@@ -470,12 +470,13 @@ impl RemoteService for ServiceClient {
                 self.name
             ));
         }
-        match self.spec.has_side_effects() {
-            true => Err(format!(
+        if self.spec.has_side_effects() {
+            Err(format!(
                 "the remote service '{}' gets only requests, because jobs, replays, explanations and batches repeat or invent rows; if a call changes nothing, an admin can declare `sideEffects: false`",
                 self.name
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 

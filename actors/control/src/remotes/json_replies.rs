@@ -175,10 +175,10 @@ pub(super) fn outputs_of(format: Format, rows: &[Value], call: &RemoteCall<'_>) 
 /// The outputs in the order of their names. `paths` adds nested ones.
 fn guessed(format: Format, rows: &[Value], paths: &[String]) -> RemoteAnswer {
     let mut names = BTreeSet::new();
-    match rows.iter().all(is_record) {
-        true => names
-            .extend(rows.iter().flat_map(|row| fields_of(row, format == Format::Json)).map(|(name, _)| name)),
-        false => names.extend([ONLY_OUTPUT.to_owned()]),
+    if rows.iter().all(is_record) {
+        names.extend(rows.iter().flat_map(|row| fields_of(row, format == Format::Json)).map(|(name, _)| name))
+    } else {
+        names.extend([ONLY_OUTPUT.to_owned()])
     }
     let mut names = BTreeSet::from_iter(names.into_iter().take(FIELDS_MAX));
     names.extend(paths.iter().filter(|path| rows.iter().any(|row| cell(row, path).is_some())).cloned());

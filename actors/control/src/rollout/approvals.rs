@@ -124,9 +124,10 @@ fn message(
     at: WallTime,
 ) -> Message {
     let (name, model, why) = (&rollout.name, &rollout.spec.model, &waiting.why);
-    let (event, happened) = match waiting.has_winner {
-        true => ("winner found", "has a winner"),
-        false => ("approval needed", "needs approval"),
+    let (event, happened) = if waiting.has_winner {
+        ("winner found", "has a winner")
+    } else {
+        ("approval needed", "needs approval")
     };
     let title = format!("Rollout {name} of model {model} {happened}");
     let details = json!({

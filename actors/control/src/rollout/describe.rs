@@ -139,9 +139,10 @@ fn difference(
     let comparison = result.comparison.as_ref().ok()?;
     let (advantage, lower, upper) =
         (comparison.advantage, comparison.interval.lower(), comparison.interval.upper());
-    let (value, lower, upper) = match rollout.spec.reward()?.higher_is_better {
-        true => (advantage, lower, upper),
-        false => (-advantage, -upper, -lower),
+    let (value, lower, upper) = if rollout.spec.reward()?.higher_is_better {
+        (advantage, lower, upper)
+    } else {
+        (-advantage, -upper, -lower)
     };
     let finite = |number: f64| number.is_finite().then_some(number);
     let lift = measures.rewards_of(rollout.stable()).mean().and_then(|control| finite(value / control.abs()));

@@ -227,9 +227,10 @@ pub fn explain_key(
             steps.push(rule_taken(rule, bucket));
             return finished(model, &decision, steps);
         }
-        steps.push(match rule.is_met_by(attributes) {
-            true => RoutingStep::RuleLeftOut { index, name, bucket: rule.bucket(key), portion },
-            false => RoutingStep::RuleNotMet { index, name },
+        steps.push(if rule.is_met_by(attributes) {
+            RoutingStep::RuleLeftOut { index, name, bucket: rule.bucket(key), portion }
+        } else {
+            RoutingStep::RuleNotMet { index, name }
         });
     }
     decision.enrolment = model.rollout.as_ref().and_then(|rollout| rollout.enrolment_bucket(key));

@@ -91,9 +91,10 @@ impl fmt::Display for RoutingStep {
                     "rollout '{rollout}' enrols {}: bucket {bucket} of {BUCKETS} is ",
                     percent(*enrolment)
                 )?;
-                match bucket < threshold {
-                    true => write!(f, "below {threshold}, so it takes part"),
-                    false => write!(f, "not below {threshold}, so it gets the stable version, {stable}"),
+                if bucket < threshold {
+                    write!(f, "below {threshold}, so it takes part")
+                } else {
+                    write!(f, "not below {threshold}, so it gets the stable version, {stable}")
                 }
             }
             Self::Arm { bucket, start, end, version, arm, weight } => {

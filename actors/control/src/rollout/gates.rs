@@ -170,9 +170,8 @@ fn of_which_time(
 }
 
 fn speaks_against(gate: &Gate, recent: &Judgement) -> bool {
-    let is_beyond = |estimate: f64| match wants_more(&gate.test) {
-        true => estimate < recent.threshold,
-        false => estimate > recent.threshold,
+    let is_beyond = |estimate: f64| {
+        if wants_more(&gate.test) { estimate < recent.threshold } else { estimate > recent.threshold }
     };
     recent.samples >= gate.min_samples && recent.estimate.is_some_and(is_beyond)
 }
@@ -253,9 +252,10 @@ impl GateInput<'_> {
 
     /// Requests of the stable version that others are compared with.
     fn stable_requests(&self) -> Option<&TrafficCell> {
-        match self.stable_has_traffic() {
-            true => self.measures.requests.get(&self.rollout.stable()),
-            false => Some(&self.measures.earlier),
+        if self.stable_has_traffic() {
+            self.measures.requests.get(&self.rollout.stable())
+        } else {
+            Some(&self.measures.earlier)
         }
     }
 

@@ -95,12 +95,13 @@ impl Stabilizer {
             if gpu_nodes > 0 { gpu_nodes + fixed_cpu_nodes } else { 0 }
         };
         // A report covers a whole minute, so a shorter gap hides no load and need not restart the window.
-        let enough = match now.saturating_duration_since(self.complete_at) < LOAD_WINDOW {
-            true => nodes_for(seen.demand.with_batch, SCALE_IN_UTILIZATION)
+        let enough = if now.saturating_duration_since(self.complete_at) < LOAD_WINDOW {
+            nodes_for(seen.demand.with_batch, SCALE_IN_UTILIZATION)
                 .max(seen.nodes_for_memory)
                 .max(for_gpus(SCALE_IN_UTILIZATION))
-                .max(floor),
-            false => u32::MAX,
+                .max(floor)
+        } else {
+            u32::MAX
         };
         self.history.push_back(Sample {
             at: now,

@@ -143,9 +143,10 @@ async fn copy_file(
 
 async fn list(address: &str, buckets: &dyn Buckets) -> Result<Vec<StoredFile>, SourceError> {
     let files = buckets.list(address, FILES_MAX).await?;
-    match files.is_empty() {
-        false => Ok(files),
-        true => Err(SourceError::Missing(format!("{address} does not exist, or is empty"))),
+    if files.is_empty() {
+        Err(SourceError::Missing(format!("{address} does not exist, or is empty")))
+    } else {
+        Ok(files)
     }
 }
 

@@ -112,11 +112,10 @@ impl ModelSource {
             "hf" => Repository::parse(rest).map(Self::HuggingFace).map_err(wrong),
             "http" | "https" => WebFile::parse(text).map(Self::Web).map_err(wrong),
             scheme if buckets::SCHEMES.contains(&scheme) && rest.starts_with("//") => {
-                match has_credentials(text) {
-                    true => Err(wrong(
-                        "has credentials in it; those of buckets come from the environment".to_owned(),
-                    )),
-                    false => Ok(Self::Bucket(format!("{scheme}:{}", rest.trim_end_matches('/')))),
+                if has_credentials(text) {
+                    Err(wrong("has credentials in it; those of buckets come from the environment".to_owned()))
+                } else {
+                    Ok(Self::Bucket(format!("{scheme}:{}", rest.trim_end_matches('/'))))
                 }
             }
             _ => Err(wrong(format!("is no source; {FORMS}"))),

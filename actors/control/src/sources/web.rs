@@ -20,9 +20,10 @@ pub struct WebFile(Url);
 impl WebFile {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let url = Url::parse(text).map_err(|error| format!("is no address: {error}"))?;
-        match url.scheme() == "https" || is_loopback(&url) {
-            true => Ok(Self(url)),
-            false => Err("must begin with https://, or the model could be changed on its way".to_owned()),
+        if url.scheme() == "https" || is_loopback(&url) {
+            Ok(Self(url))
+        } else {
+            Err("must begin with https://, or the model could be changed on its way".to_owned())
         }
     }
 

@@ -47,10 +47,7 @@ fn row(signature: &Signature, factors: Attribution, direction: FactorSign, top: 
 fn named(signature: &Signature, target: &ExplainedOutput) -> String {
     let declared = signature.outputs.iter().find(|output| output.name == target.output);
     let is_single = declared.is_some_and(|output| matches!(output.shape[..], [] | [_] | [_, 1]));
-    match is_single {
-        true => target.output.clone(),
-        false => format!("{}[{}]", target.output, target.element + 1),
-    }
+    if is_single { target.output.clone() } else { format!("{}[{}]", target.output, target.element + 1) }
 }
 
 #[cfg(test)]

@@ -117,9 +117,10 @@ fn look(input: &FenceInput<'_>, due: Due<'_>, steps: &mut FenceSteps) {
     }
     let model = due.model.name.clone();
     if waits_for.is_empty() {
-        steps.commands.push(match due.activates {
-            true => FenceCommand::Activate { model, prepared_at: due.index, witnesses },
-            false => FenceCommand::Settle { model, at: due.index, witnesses },
+        steps.commands.push(if due.activates {
+            FenceCommand::Activate { model, prepared_at: due.index, witnesses }
+        } else {
+            FenceCommand::Settle { model, at: due.index, witnesses }
         });
         return;
     }

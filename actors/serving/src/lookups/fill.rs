@@ -255,13 +255,14 @@ impl<'a> Filling<'a> {
                 continue;
             }
             let fields = sent_fields(lookup, &routed.model.schema);
-            let ids = match lookup.key_fields.is_empty() {
-                true => Err(InferError::Unavailable(format!(
+            let ids = if lookup.key_fields.is_empty() {
+                Err(InferError::Unavailable(format!(
                     "lookup '{}' does not exist; `starling apply` creates it",
                     lookup.name
-                ))),
-                false => ids::of(request, &fields)
-                    .map_err(|why| InferError::InvalidArgument(format!("lookup '{}': {why}", lookup.name))),
+                )))
+            } else {
+                ids::of(request, &fields)
+                    .map_err(|why| InferError::InvalidArgument(format!("lookup '{}': {why}", lookup.name)))
             };
             match ids {
                 Ok(mut ids) => {

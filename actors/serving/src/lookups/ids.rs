@@ -47,9 +47,10 @@ pub(super) fn of(request: &ModelInferRequest, fields: &[(&String, Form)]) -> Res
 }
 
 fn repeated<T: Clone>(value: &T, rows: usize, bytes: usize) -> Result<Vec<T>, String> {
-    match bytes.saturating_mul(rows) <= ADDED_BYTES_MAX {
-        true => Ok(vec![value.clone(); rows]),
-        false => Err(format!("a key is too long to be repeated for {rows} rows")),
+    if bytes.saturating_mul(rows) <= ADDED_BYTES_MAX {
+        Ok(vec![value.clone(); rows])
+    } else {
+        Err(format!("a key is too long to be repeated for {rows} rows"))
     }
 }
 

@@ -21,18 +21,15 @@ pub(super) fn with_gaps(request: &ModelInferRequest, name: &str, declared: DataT
     let place = request.inputs.iter().position(|input| input.name == name)?;
     let tensor = message_tensors::input(request, place);
     let (sent, raw) = tensor.data_type().zip(tensor.raw)?;
-    let (raw, missing) = match declared.is_float() {
-        true => {
-            let is_nan = |element: &[u8]| float(sent, element).is_some_and(f64::is_nan);
-            let elements = Elements::of(sent, &raw);
-            let missing: Vec<usize> =
-                elements.iter().enumerate().filter(|(_, it)| is_nan(it)).map(|(at, _)| at).collect();
-            let is_ready = sent == declared || missing.is_empty();
-            (if is_ready { raw.clone() } else { cast(sent, &raw, declared)?.into() }, missing)
-        }
-        false => {
-            gaps::read(&request.inputs[place], &raw, declared).map(|it| (Bytes::from(it.raw), it.missing))?
-        }
+    let (raw, missing) = if declared.is_float() {
+        let is_nan = |element: &[u8]| float(sent, element).is_some_and(f64::is_nan);
+        let elements = Elements::of(sent, &raw);
+        let missing: Vec<usize> =
+            elements.iter().enumerate().filter(|(_, it)| is_nan(it)).map(|(at, _)| at).collect();
+        let is_ready = sent == declared || missing.is_empty();
+        (if is_ready { raw.clone() } else { cast(sent, &raw, declared)?.into() }, missing)
+    } else {
+        gaps::read(&request.inputs[place], &raw, declared).map(|it| (Bytes::from(it.raw), it.missing))?
     };
     if missing.is_empty() {
         return None;

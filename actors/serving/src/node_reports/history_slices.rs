@@ -66,9 +66,10 @@ impl NodeReports {
         let answer = client.pieces(request.clone()).await.map_err(|status| status.to_string())?;
         let pieces = answer.into_inner().pieces;
         // An earlier release knows nothing of rates, and answers with the machine.
-        match request.rates && pieces.iter().any(|piece| piece.machine.is_some()) {
-            true => Err("its release does not tell rates".to_owned()),
-            false => Ok(pieces),
+        if request.rates && pieces.iter().any(|piece| piece.machine.is_some()) {
+            Err("its release does not tell rates".to_owned())
+        } else {
+            Ok(pieces)
         }
     }
 }

@@ -60,9 +60,8 @@ impl NodeReady {
     pub(crate) fn judge(&mut self, outlook: &ReadinessInput<'_>) -> bool {
         let known_for = outlook.now.duration_since(*self.known_since.get_or_insert(outlook.now));
         let was_ready = self.was_ready;
-        let is_nowhere = |version: &RoutedVersion| match was_ready {
-            true => outlook.has_quorum,
-            false => outlook.has_been_given_up(version, known_for),
+        let is_nowhere = |version: &RoutedVersion| {
+            if was_ready { outlook.has_quorum } else { outlook.has_been_given_up(version, known_for) }
         };
         // An older node reports a failure only between two attempts, so it is noted as soon as it appears.
         for version in self.update(outlook.table, outlook.view) {

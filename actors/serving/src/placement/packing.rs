@@ -129,9 +129,10 @@ impl Room {
     }
 
     fn takes(&self, footprint: Footprint) -> bool {
-        match self.has_best_order {
-            true => self.residents.fit_with(footprint, self.budget),
-            false => footprint.while_loading() <= self.left(),
+        if self.has_best_order {
+            self.residents.fit_with(footprint, self.budget)
+        } else {
+            footprint.while_loading() <= self.left()
         }
     }
 }

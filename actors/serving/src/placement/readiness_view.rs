@@ -199,9 +199,10 @@ impl ReadinessView {
         let others = self.holders(version).iter().filter(|other| other.node_id != node_id);
         let mut holders: Vec<Replica> = others.cloned().chain(holder).collect();
         holders.sort_unstable_by_key(|holder| holder.node_id);
-        match holders.is_empty() {
-            true => self.holders.remove(&version),
-            false => self.holders.insert(version, holders.into()),
+        if holders.is_empty() {
+            self.holders.remove(&version)
+        } else {
+            self.holders.insert(version, holders.into())
         };
     }
 
@@ -290,9 +291,10 @@ impl ReadinessView {
         let is_loading = || self.nodes().any(|node_id| self.is_loading(node_id, id));
         let has_given_way = || self.nodes().any(|node_id| self.is_displaced(node_id, id));
         self.holders(id).is_empty()
-            && match version.loads_on_demand {
-                true => self.failure(id).is_none() || is_loading(),
-                false => version.version.phase == Phase::Ready && has_given_way(),
+            && if version.loads_on_demand {
+                self.failure(id).is_none() || is_loading()
+            } else {
+                version.version.phase == Phase::Ready && has_given_way()
             }
     }
 

@@ -44,12 +44,11 @@ impl RequestSchema {
         self.respell(request, version);
         self.fill(request, version);
         named_columns::adapt(request, signature, self.matrices_for(version))?;
-        match self.versions_differ {
-            true => {
-                let is_known = signature.known_inputs();
-                retain_inputs(request, |name| is_known(name) || !self.knows(name));
-            }
-            false => retain_inputs(request, |name| self.field(name).is_none_or(|field| field.is_input())),
+        if self.versions_differ {
+            let is_known = signature.known_inputs();
+            retain_inputs(request, |name| is_known(name) || !self.knows(name));
+        } else {
+            retain_inputs(request, |name| self.field(name).is_none_or(|field| field.is_input()))
         }
         self.convert_numbers(request, version);
         Ok(())

@@ -68,9 +68,10 @@ impl ReceivePermit {
         let admission = &self.admission;
         let before = std::mem::take(&mut self.bytes);
         // Shrinking always succeeds.
-        let max_bytes = match bytes <= before {
-            true => u64::MAX,
-            false => admission.max_bytes - admission.max_bytes / PART_OF_THE_WHOLE,
+        let max_bytes = if bytes <= before {
+            u64::MAX
+        } else {
+            admission.max_bytes - admission.max_bytes / PART_OF_THE_WHOLE
         };
         if !admission.exchange(before, bytes, max_bytes) {
             return Err(admission.no_memory(bytes));

@@ -61,9 +61,10 @@ impl RunTimes {
     /// Combines two passes and keeps the shorter time for each size. A disturbance may last for several
     /// sizes, but is over in the next pass.
     pub(crate) fn at_best(self, other: Self) -> Self {
-        let (mut times, others) = match self.times.len() >= other.times.len() {
-            true => (self.times, other.times),
-            false => (other.times, self.times),
+        let (mut times, others) = if self.times.len() >= other.times.len() {
+            (self.times, other.times)
+        } else {
+            (other.times, self.times)
         };
         for (time, other) in times.iter_mut().zip(others) {
             *time = other.min(*time);

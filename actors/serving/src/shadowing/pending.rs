@@ -68,9 +68,10 @@ impl PendingCopies {
     pub(crate) fn count_as_incomparable(&self, decision: &Decision) {
         for shadow in &self.shadows {
             let key = CellKey { version: shadow.version.id, epoch: decision.epoch.get() };
-            match self.facts.body.as_ref().is_some_and(|body| body.is_partial) {
-                true => self.sink.recorder.refuse(key, DropReason::InputMissing),
-                false => self.sink.recorder.count(key, ShadowCell::cannot_agree),
+            if self.facts.body.as_ref().is_some_and(|body| body.is_partial) {
+                self.sink.recorder.refuse(key, DropReason::InputMissing)
+            } else {
+                self.sink.recorder.count(key, ShadowCell::cannot_agree)
             }
         }
     }

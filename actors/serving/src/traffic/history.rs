@@ -139,9 +139,10 @@ impl TrafficHistory {
 
     /// The pieces that a node asks for, with times by its clock.
     fn answer(&self, now_s: u64, request: &PiecesRequest) -> Vec<Piece> {
-        let (piece_s, pieces) = match request.step_s.is_multiple_of(TEN_MINUTES_S) {
-            true => (TEN_MINUTES_S, &self.tens),
-            false => (MINUTE_S, &self.minutes),
+        let (piece_s, pieces) = if request.step_s.is_multiple_of(TEN_MINUTES_S) {
+            (TEN_MINUTES_S, &self.tens)
+        } else {
+            (MINUTE_S, &self.minutes)
         };
         let ahead_s = ahead(now_s, request.now_s, piece_s);
         let from_s = request.from_s.saturating_add_signed(ahead_s);

@@ -20,9 +20,10 @@ impl ForService {
         let service = version.plan.remote.as_ref()?.0.service().ok()?;
         let mut parts = service.parts_of(request, run.facts.body.as_deref());
         parts.is_whole &= !version.effective.batchable && !run.facts.is_shared;
-        match parts.is_whole && version.plan.input_rules.takes_any_output {
-            true => request.outputs.clear(),
-            false => parts.outputs.clear(),
+        if parts.is_whole && version.plan.input_rules.takes_any_output {
+            request.outputs.clear()
+        } else {
+            parts.outputs.clear()
         }
         if let Some(body) = &parts.body {
             let fits = |spec: &TensorSpec| {

@@ -328,9 +328,10 @@ impl ServedVersion {
         if self.concatenation_off.load(Relaxed) {
             return BatchLimits { max_rows: 1, max_bytes: None, max_delay: Duration::ZERO };
         }
-        let max_delay = match self.plan.batching() {
-            true => Duration::from_micros(self.plan.settings.max_queue_delay_micros),
-            false => Duration::ZERO,
+        let max_delay = if self.plan.batching() {
+            Duration::from_micros(self.plan.settings.max_queue_delay_micros)
+        } else {
+            Duration::ZERO
         };
         let max_rows = match &self.run_cost {
             // With a delay, a batch that could always grow would always wait.
@@ -488,9 +489,10 @@ impl ServedVersion {
 
     async fn run(&self, arrival: &Arrival) -> Result<TimedResponse, InferError> {
         let max_rows = self.rows_at_once(arrival);
-        let mut answer = match self.is_oversize(&arrival.request, max_rows) {
-            true => Box::pin(self.answer_oversize(arrival, max_rows)).await,
-            false => self.answer_whole(arrival).await,
+        let mut answer = if self.is_oversize(&arrival.request, max_rows) {
+            Box::pin(self.answer_oversize(arrival, max_rows)).await
+        } else {
+            self.answer_whole(arrival).await
         };
         if self.plan.keeps_lists
             && let Ok(answer) = &mut answer

@@ -163,9 +163,10 @@ impl VersionState {
         // live.
         let starts_no_threads = plan.may_share_sessions(devices[0]);
         let open = move || open_on_any(&plan, &devices);
-        let opened = match starts_no_threads && !is_awaited {
-            true => in_background(open).await,
-            false => tokio::task::spawn_blocking(open).await,
+        let opened = if starts_no_threads && !is_awaited {
+            in_background(open).await
+        } else {
+            tokio::task::spawn_blocking(open).await
         };
         let Opened { plan, session, device, max_batch, run_cost, lanes, one_row, example } = opened??;
         let (mut devices, instances) = (plan.devices()?, plan.instances_in_all());

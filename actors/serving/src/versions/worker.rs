@@ -115,10 +115,12 @@ impl BatchWorker<'_> {
         let is_large_copy =
             |job: &QueuedRequest| job.kind == ArrivalKind::Copy && job.request.rows > self.version.max_batch;
         let mut asked = jobs.iter().filter(|job| job.kind != ArrivalKind::Probe && !is_large_copy(job));
-        let measured = match asked.clone().any(|job| !job.reply.is_closed()) {
-            true => TimingScope::Rows(rows),
-            false if asked.next().is_some() => TimingScope::AtLeast(rows),
-            false => TimingScope::Nothing,
+        let measured = if asked.clone().any(|job| !job.reply.is_closed()) {
+            TimingScope::Rows(rows)
+        } else if asked.next().is_some() {
+            TimingScope::AtLeast(rows)
+        } else {
+            TimingScope::Nothing
         };
         self.answer(jobs, groups);
         BatchOutcome::Answered(measured)

@@ -43,9 +43,10 @@ stored_as!(PartsPerMillion as u32, |live| live.get(), |value| Self::new(value).m
 stored_as!(Principal as String, |live| live.as_str(), |name| Ok(Self::named(&name)));
 
 // True for `Hold`.
-stored_as!(OnFailure as bool, |live| *live == OnFailure::Hold, |holds| Ok(match holds {
-    true => Self::Hold,
-    false => Self::Rollback,
+stored_as!(OnFailure as bool, |live| *live == OnFailure::Hold, |holds| Ok(if holds {
+    Self::Hold
+} else {
+    Self::Rollback
 }));
 
 // `None` if the step waits for an approval.

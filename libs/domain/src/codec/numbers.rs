@@ -49,9 +49,10 @@ impl PartReader<'_> {
         let Self { what, number, version, .. } = self;
         let Some(live) = T::restore(&mut self)? else {
             let is_known = T::known().iter().any(|(known, _)| *known == number);
-            return Err(match is_known {
-                true => CodecError::UnknownVersion { what, number, version },
-                false => CodecError::UnknownType { what, number },
+            return Err(if is_known {
+                CodecError::UnknownVersion { what, number, version }
+            } else {
+                CodecError::UnknownType { what, number }
             });
         };
         refuse_leftover(what, self.payload.len())?;

@@ -64,9 +64,8 @@ enum ShownRun {
 
 impl Serialize for RangeSet {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_seq(self.iter().map(|(first, last)| match first == last {
-            true => ShownRun::Number(first),
-            false => ShownRun::Run(first, last),
+        serializer.collect_seq(self.iter().map(|(first, last)| {
+            if first == last { ShownRun::Number(first) } else { ShownRun::Run(first, last) }
         }))
     }
 }

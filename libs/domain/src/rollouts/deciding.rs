@@ -195,10 +195,11 @@ fn drop_learning(state: &State, name: &RolloutName, from: LogTime, to: LogTime) 
     if to < from || to < rollout.started {
         return Ok(vec![]);
     }
-    let slices = match by_decision {
-        true => slices_to_drop(rollout, from, to, state.cluster.log_time),
-        false => Some((rollout.slice_of(from), rollout.slice_of(to)))
-            .filter(|(first, last)| rollout.learning.has_any_in(*first, *last)),
+    let slices = if by_decision {
+        slices_to_drop(rollout, from, to, state.cluster.log_time)
+    } else {
+        Some((rollout.slice_of(from), rollout.slice_of(to)))
+            .filter(|(first, last)| rollout.learning.has_any_in(*first, *last))
     };
     let Some((first_slice, last_slice)) = slices else { return Ok(vec![]) };
     if rollout.learning.dropped().len().max(rollout.learning.cuts().len()) >= DROPPED_MAX {
@@ -412,9 +413,10 @@ fn require_floor(rollout: &Rollout, bandit: &Bandit, weights: &Weights) -> Resul
     for arm in &bandit.arms {
         let weight = weights.iter().find(|(version, _)| *version == arm.version);
         let found = weight.map_or(0, |(_, weight)| weight.get());
-        let (min, max) = match rollout.quarantined.contains(&arm.version) {
-            true => (0, 0),
-            false => (bandit.floor.get(), PartsPerMillion::WHOLE.get()),
+        let (min, max) = if rollout.quarantined.contains(&arm.version) {
+            (0, 0)
+        } else {
+            (bandit.floor.get(), PartsPerMillion::WHOLE.get())
         };
         if !(min..=max).contains(&found) {
             let (found, min, max) = (found.into(), min.into(), max.into());

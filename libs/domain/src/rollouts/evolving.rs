@@ -291,9 +291,10 @@ fn credit(state: &mut State, sums: &[RewardSum]) {
             // A node's log time may be slightly ahead of the log's, but by no more than one slice.
             let newest = rollout.slice_of(now).saturating_add(1);
             for sum in sums.iter().filter(|sum| sum.started_at == rollout.started_at) {
-                let stratum = match by_decision {
-                    true => rollout.stratum_at(sum.epoch),
-                    false => rollout.epoch(sum.epoch).map(|known| known.stratum),
+                let stratum = if by_decision {
+                    rollout.stratum_at(sum.epoch)
+                } else {
+                    rollout.epoch(sum.epoch).map(|known| known.stratum)
                 };
                 let Some(stratum) = stratum else { continue };
                 let cluster = if rollout.is_clustered() { sum.cluster } else { 0 };

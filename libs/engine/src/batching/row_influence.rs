@@ -111,13 +111,12 @@ impl RowInfluence {
                 return (false, Some(notice.to_owned()));
             }
         };
-        let notice = match asked_for {
-            true => {
-                format!("requests share runs because max_batch or max_queue_delay asks for it, but {found}")
-            }
-            false => format!(
+        let notice = if asked_for {
+            format!("requests share runs because max_batch or max_queue_delay asks for it, but {found}")
+        } else {
+            format!(
                 "requests run one by one, because {found}; a max_batch above 1 has them share runs all the same"
-            ),
+            )
         };
         (asked_for, Some(notice))
     }

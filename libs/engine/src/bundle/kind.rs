@@ -81,10 +81,10 @@ impl ModelKind {
 
 /// Returns the file of `starling model compile` that `path` is, or that it has as its only model. Blocking.
 pub(crate) fn compiled_file_at(path: &Path) -> Result<Option<PathBuf>, BundleError> {
-    let mut files = match path.is_dir() {
-        true if !files_with_extension(path, "onnx")?.is_empty() => Vec::new(),
-        true => files_in(path)?,
-        false => vec![path.to_owned()],
+    let mut files = if path.is_dir() {
+        if !files_with_extension(path, "onnx")?.is_empty() { Vec::new() } else { files_in(path)? }
+    } else {
+        vec![path.to_owned()]
     };
     files.retain(|file| is_compiled_file(file));
     match files.len() {

@@ -84,11 +84,12 @@ fn list(folder: &Path, kind: FolderKind<'_>) -> Result<Listing, BundleError> {
 
 fn no_file(name: String, leads_to_folder: bool) -> BundleError {
     let ignore = format!("if the model does not need it, add the line `/{name}` to {IGNORE_FILE}");
-    let reason = match leads_to_folder {
-        true => format!(
+    let reason = if leads_to_folder {
+        format!(
             "it is a link to a folder; {ignore}; otherwise `cp -rL FOLDER COPY` copies a folder with what its links lead to"
-        ),
-        false => format!("it is no file; {ignore}"),
+        )
+    } else {
+        format!("it is no file; {ignore}")
     };
     BundleError::Member { name, reason }
 }

@@ -263,11 +263,13 @@ impl Config {
         let is_one =
             |kinds: &[&str]| architecture.is_some_and(|name| kinds.iter().any(|kind| name.ends_with(kind)));
         // A graph of such a model gives words, unless it was made for sentence-transformers.
-        let is_encoder = match is_one(&["ForMaskedLM", "ForPreTraining"]) {
-            _ if found.modules => true,
-            true => !found.graph,
-            false if is_one(&["LMHeadModel"]) => false,
-            false => architecture.is_none() || is_one(&["Model", "ForSequenceClassification"]),
+        let is_encoder = if found.modules {
+            true
+        } else if is_one(&["ForMaskedLM", "ForPreTraining"]) {
+            !found.graph
+        } else {
+            !is_one(&["LMHeadModel"])
+                && (architecture.is_none() || is_one(&["Model", "ForSequenceClassification"]))
         };
         let is_complete = if found.graph { found.tokenizer } else { found.weights };
         self.vocab_size.is_some() && is_encoder && is_complete

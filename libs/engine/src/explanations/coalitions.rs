@@ -53,9 +53,10 @@ pub(super) fn share_out<E>(
     draws: Draws,
     worth: impl FnMut(&[Coalition]) -> Result<Vec<f64>, E>,
 ) -> Result<ShapValues, E> {
-    match factors.len() <= ALL_TRIED_MAX {
-        true => try_all(factors, count, worth),
-        false => draw_orders(factors, count, draws, worth),
+    if factors.len() <= ALL_TRIED_MAX {
+        try_all(factors, count, worth)
+    } else {
+        draw_orders(factors, count, draws, worth)
     }
 }
 
@@ -74,9 +75,10 @@ fn try_all<E>(
         let members = coalition.iter().filter(|is_member| **is_member).count();
         let others = inputs - members;
         for (is_member, factor) in coalition.iter().zip(factors) {
-            values[*factor] += match is_member {
-                true => worth * shares.of(members, others),
-                false => -worth * shares.of(others, members),
+            values[*factor] += if is_member {
+                worth * shares.of(members, others)
+            } else {
+                -worth * shares.of(others, members)
             };
         }
     }

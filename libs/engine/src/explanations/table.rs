@@ -196,9 +196,10 @@ impl InputRows {
                     )));
                 }
             };
-            let (data_type, joined) = match own.data_type == cells.data_type {
-                true => (cells.data_type, [&*cells.raw, &*own.raw].concat()),
-                false => (DataType::Fp64, [cells.as_floats(), own.as_floats()].concat()),
+            let (data_type, joined) = if own.data_type == cells.data_type {
+                (cells.data_type, [&*cells.raw, &*own.raw].concat())
+            } else {
+                (DataType::Fp64, [cells.as_floats(), own.as_floats()].concat())
             };
             inputs.push(Some(Cells::new(data_type, cells.width, joined.into())));
         }

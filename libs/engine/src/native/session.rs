@@ -196,14 +196,16 @@ impl TreeSession {
             given.map_or(0, |(input, spec)| input.elements / width(spec))
         };
         let rows: usize = self.requests.iter().map(rows_of).sum();
-        let input = |index: usize| match is_ignored(&index) {
-            // Zeros, or empty strings.
-            true => {
+        let input = |index: usize| {
+            if is_ignored(&index) {
+                // Zeros, or empty strings.
+
                 let data_type = specs[index].data_type;
                 let bytes = rows * width(&specs[index]) * data_type.element_bytes().unwrap_or(4);
                 Input { data_type, raw: vec![0; bytes].into() }
+            } else {
+                self.joined_input(index)
             }
-            false => self.joined_input(index),
         };
         let inputs: Vec<Input> = (0..specs.len()).map(input).collect();
         let mut columns =

@@ -28,9 +28,10 @@ use crate::tensor::columns_in::{InputColumn, SyntheticRow};
 /// Takes the path of the model out of a reason. The name of a folder here, such as `model`, stays: it may be a
 /// word of the reason.
 pub(crate) fn without_path(reason: &str, path: &Path) -> String {
-    match path.components().count() == 1 && path.extension().is_none() {
-        true => reason.to_owned(),
-        false => reason.replace(&*path.to_string_lossy(), "the file"),
+    if path.components().count() == 1 && path.extension().is_none() {
+        reason.to_owned()
+    } else {
+        reason.replace(&*path.to_string_lossy(), "the file")
     }
 }
 
@@ -55,9 +56,10 @@ impl OnnxSession {
         options: &SessionOptions,
     ) -> Result<Self, String> {
         // The files are checked first, because the runtime would read any file that the model names.
-        let files = match runtime.has_data_beside() && path.is_file() {
-            true => ModelFiles::beside(path),
-            false => ModelFiles::at(path),
+        let files = if runtime.has_data_beside() && path.is_file() {
+            ModelFiles::beside(path)
+        } else {
+            ModelFiles::at(path)
         }
         .map_err(|error| without_path(&error.to_string(), path))?;
         let session = options.open(runtime, &files.model);

@@ -185,9 +185,10 @@ fn inputs_are_missing(model: &str, signature: &Signature, placed: &[Option<Check
     };
     let all = signature.inputs.len();
     let required = signature.inputs.iter().filter(|spec| !spec.optional).count();
-    let expected = match required == all {
-        true => format!("expected {all} inputs"),
-        false => format!("expected number of inputs between {required} and {all}"),
+    let expected = if required == all {
+        format!("expected {all} inputs")
+    } else {
+        format!("expected number of inputs between {required} and {all}")
     };
     InferError::InvalidArgument(format!(
         "{expected} but got {} inputs for model '{model}'. Got input(s) [{}], but missing required input(s) [{}]. Please provide all required input(s).",

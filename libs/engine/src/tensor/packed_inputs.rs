@@ -61,9 +61,10 @@ fn fits(packing: Packing, spec: &TensorSpec, is_compiled: bool) -> bool {
     // Lists of integers or booleans with gaps are FP64.
     let is_widened =
         packing.has_lists && packing.data_type == DataType::Fp64 && spec.data_type != DataType::Bytes;
-    let has_its_shape = match packing.has_lists {
-        true => spec.shape == [-1, -1] && !is_compiled,
-        false => spec.shape == [-1] && spec.data_type != DataType::Bytes,
+    let has_its_shape = if packing.has_lists {
+        spec.shape == [-1, -1] && !is_compiled
+    } else {
+        spec.shape == [-1] && spec.data_type != DataType::Bytes
     };
     has_its_shape && (packing.data_type == spec.data_type || is_widened)
 }

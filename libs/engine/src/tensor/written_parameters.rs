@@ -14,9 +14,10 @@ type Parameters = HashMap<String, InferParameter>;
 /// Adds a parameter whose value was guessed from `written`.
 pub fn insert_guessed(parameters: &mut Parameters, name: &str, guessed: InferParameter, written: &str) {
     let own_name = format!("{PREFIX}{name}");
-    match guessed.as_text().is_some() || exact_text(&guessed).is_some_and(|text| text == written) {
-        true => parameters.remove(&own_name),
-        false => parameters.insert(own_name, InferParameter::text(written)),
+    if guessed.as_text().is_some() || exact_text(&guessed).is_some_and(|text| text == written) {
+        parameters.remove(&own_name)
+    } else {
+        parameters.insert(own_name, InferParameter::text(written))
     };
     parameters.insert(name.to_owned(), guessed);
 }

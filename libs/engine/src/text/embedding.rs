@@ -21,9 +21,10 @@ pub(super) struct Embedding {
 impl Embedding {
     /// Takes the vectors or the logits as the graph gives them, and refuses settings that would have no effect.
     pub(super) fn of_graph(folder: &ModelFolder<'_>, graph_width: usize) -> Result<Self, String> {
-        let cause = match folder.graph_gives_scores() {
-            true => "the model gives scores",
-            false => "the graph has the output sentence_embedding, which is pooled already",
+        let cause = if folder.graph_gives_scores() {
+            "the model gives scores"
+        } else {
+            "the graph has the output sentence_embedding, which is pooled already"
         };
         let saved = || {
             let module = folder.modules().iter().find(|module| module.class() == "Pooling")?;

@@ -71,9 +71,10 @@ impl TextTokenizer {
         let lower_case = saved.do_lower_case.unwrap_or(false);
         let lowers_first = version < UNPREPARED_EMBEDDINGS_SINCE;
         let loaded = tokenizer_files::load(folder, lower_case && !lowers_first)?;
-        let strips = match folder.gives_scores() {
-            true => reads_pairs && version < UNPREPARED_PAIRS_SINCE,
-            false => version < UNPREPARED_EMBEDDINGS_SINCE,
+        let strips = if folder.gives_scores() {
+            reads_pairs && version < UNPREPARED_PAIRS_SINCE
+        } else {
+            version < UNPREPARED_EMBEDDINGS_SINCE
         };
         let positions = model.positions();
         let table = if folder.files.graph.is_none() || model.has_position_table() { positions } else { None };

@@ -148,9 +148,10 @@ pub(super) fn load(folder: &ModelFolder<'_>, lower_case: bool) -> Result<LoadedT
         pre_tokenizer: json!(tokenizer.get_pre_tokenizer()),
         template: None,
     };
-    let mut stages = match rebuilds {
-        true => class.rebuild(saved.clone(), &config),
-        false => class.adjust(saved.clone(), &config, version),
+    let mut stages = if rebuilds {
+        class.rebuild(saved.clone(), &config)
+    } else {
+        class.adjust(saved.clone(), &config, version)
     };
     if lower_case {
         stages.lower_case();

@@ -45,9 +45,10 @@ fn is_numeric(field: &Field) -> bool {
 pub(super) fn plain_schema(schema: &Schema) -> SchemaRef {
     let plain = |field: &FieldRef| {
         let plain = Field::new(field.name(), plain_type(field), true);
-        match is_uuid(field) {
-            true => plain.with_metadata(HashMap::from([(TYPE.to_owned(), "uuid".to_owned())])),
-            false => plain,
+        if is_uuid(field) {
+            plain.with_metadata(HashMap::from([(TYPE.to_owned(), "uuid".to_owned())]))
+        } else {
+            plain
         }
     };
     Arc::new(Schema::new(schema.fields().iter().map(plain).collect::<Vec<_>>()))

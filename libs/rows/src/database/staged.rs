@@ -54,19 +54,27 @@ impl DatabaseAddress {
         });
         let is_nested = |field: &FieldRef| field.data_type().is_nested();
         let is_postgresql = session.vendor == Vendor::PostgreSql;
-        let flat = |field: &FieldRef| match is_nested(field) {
-            true => Arc::new(Field::new(field.name(), DataType::Utf8, true)),
-            false if is_postgresql => postgresql::storable(field),
-            false => Arc::clone(field),
+        let flat = |field: &FieldRef| {
+            if is_nested(field) {
+                Arc::new(Field::new(field.name(), DataType::Utf8, true))
+            } else if is_postgresql {
+                postgresql::storable(field)
+            } else {
+                Arc::clone(field)
+            }
         };
         let flat = Arc::new(Schema::new(schema.fields().iter().map(flat).collect::<Vec<_>>()));
         let taken = Arc::clone(&flat);
         let rows = rows.map(move |rows| {
             let fields = schema.fields().iter().zip(taken.fields());
-            let columns = fields.zip(rows.columns()).map(|((field, taken), column)| match is_nested(field) {
-                true => as_json(field, column),
-                false if is_postgresql => postgresql::as_storable(column, taken),
-                false => Ok(Arc::clone(column)),
+            let columns = fields.zip(rows.columns()).map(|((field, taken), column)| {
+                if is_nested(field) {
+                    as_json(field, column)
+                } else if is_postgresql {
+                    postgresql::as_storable(column, taken)
+                } else {
+                    Ok(Arc::clone(column))
+                }
             });
             Ok(RecordBatch::try_new(Arc::clone(&taken), columns.collect::<Result<_, _>>()?)?)
         });

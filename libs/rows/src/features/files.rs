@@ -118,9 +118,10 @@ struct FileFunction {
 
 impl FileFunction {
     fn apply(&self, column: &ArrayRef) -> Result<ArrayRef> {
-        match self.draws {
-            true => thumbnails(column),
-            false => facts(cast(column, &DataType::LargeBinary)?.as_binary::<i64>().iter()),
+        if self.draws {
+            thumbnails(column)
+        } else {
+            facts(cast(column, &DataType::LargeBinary)?.as_binary::<i64>().iter())
         }
     }
 }

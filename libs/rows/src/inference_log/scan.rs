@@ -312,9 +312,10 @@ fn with_dictionaries(schema: &Schema, coded: &[&FieldPath]) -> Schema {
     let code = |field: &FieldRef, column: &str, name: Option<&str>| {
         let is_coded = coded.iter().any(|path| path.0 == column && path.1.as_deref() == name);
         let dictionary = DataType::Dictionary(Box::new(DataType::Int32), Box::new(DataType::Utf8));
-        match is_coded && *field.data_type() == DataType::Utf8 {
-            true => Field::clone(field).with_data_type(dictionary),
-            false => Field::clone(field),
+        if is_coded && *field.data_type() == DataType::Utf8 {
+            Field::clone(field).with_data_type(dictionary)
+        } else {
+            Field::clone(field)
         }
     };
     let column = |column: &FieldRef| match column.data_type() {

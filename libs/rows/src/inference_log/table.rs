@@ -131,9 +131,10 @@ impl InferenceLogTable {
     ) -> Result<Option<T>, RowsError> {
         let _lock = self.lock(REWRITING, File::lock).await?;
         (self.on_progress)();
-        match names_all(&self.existing().await?, files).map_err(|error| self.wrong(&error))? {
-            true => work.await.map(Some),
-            false => Ok(None),
+        if names_all(&self.existing().await?, files).map_err(|error| self.wrong(&error))? {
+            work.await.map(Some)
+        } else {
+            Ok(None)
         }
     }
 
@@ -404,10 +405,11 @@ impl InferenceLogTable {
             Action::Add(add)
         });
         let removed = files.iter().map(|file| Action::Remove(file.remove_action(changes)));
-        let operation = match changes {
+        let operation = if changes {
             // The log must not repeat the condition, which may name the person to be forgotten.
-            true => DeltaOperation::Delete { predicate: None },
-            false => DeltaOperation::Optimize { predicate: None, target_size: FILE_BYTES_MAX },
+            DeltaOperation::Delete { predicate: None }
+        } else {
+            DeltaOperation::Optimize { predicate: None, target_size: FILE_BYTES_MAX }
         };
         let snapshot = table.snapshot().map_err(wrong)?.snapshot();
         let commit =

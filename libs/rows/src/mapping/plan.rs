@@ -354,9 +354,8 @@ fn require_order(feed: &InputColumns, columns: &[FieldRef], input: &ColumnSpec) 
     let is_open = places
         .windows(2)
         .any(|pair| columns[pair[0] + 1..=pair[1]].iter().any(|column| Traits::of(column).has_open_order));
-    match is_open {
-        false => Ok(()),
-        true => Err(RowsError::quoting(
+    if is_open {
+        Err(RowsError::quoting(
             format!("the rows do not tell in which order their columns feed the input '{}'", input.name),
             format!(
                 "the rows do not tell in which order these columns feed the input '{name}': {}. --map {}={name} says it",
@@ -364,7 +363,9 @@ fn require_order(feed: &InputColumns, columns: &[FieldRef], input: &ColumnSpec) 
                 fed.join(","),
                 name = input.name
             ),
-        )),
+        ))
+    } else {
+        Ok(())
     }
 }
 

@@ -88,9 +88,10 @@ pub fn convert<'a>(
         let unknown_categories =
             if spec.categories.is_some() { columns.iter_mut().zip(fields).map(resolve).sum() } else { 0 };
         let may_widen = spec.takes_gaps && !spec.element.is_float() && spec.element != Element::Bytes;
-        let widened = match may_widen && !unfit.is_empty() {
-            true => Some(widen(batch, spec, feed.columns(), &mut unfit)?),
-            false => None,
+        let widened = if may_widen && !unfit.is_empty() {
+            Some(widen(batch, spec, feed.columns(), &mut unfit)?)
+        } else {
+            None
         };
         for (row, reason) in unfit {
             wrong.entry(row).or_insert(reason);
@@ -220,10 +221,7 @@ impl InputValues<'_> {
     pub fn tensor(&self, rows: Range<usize>) -> Tensor {
         let inner = self.shape(rows.start).unwrap_or_default();
         let has_row_axis = self.spec.row_axes().len() < self.spec.shape.len() || self.spec.shape.is_empty();
-        let shape = match has_row_axis {
-            true => [&[rows.len() as i64], &inner[..]].concat(),
-            false => inner,
-        };
+        let shape = if has_row_axis { [&[rows.len() as i64], &inner[..]].concat() } else { inner };
         let is_needed =
             |widened: &&Widened| first_from(&widened.needed_by, rows.start).is_some_and(|row| row < rows.end);
         let (element, columns) = match self.widened.as_ref().filter(is_needed) {

@@ -18,9 +18,10 @@ pub(super) fn as_text(column: &ArrayRef) -> ArrayRef {
         return Arc::clone(column);
     };
     let cells = texts.as_string::<i32>();
-    match cells.iter().flatten().any(is_formula) {
-        true => Arc::new(cells.iter().map(|text| text.map(marked)).collect::<StringArray>()),
-        false => texts,
+    if cells.iter().flatten().any(is_formula) {
+        Arc::new(cells.iter().map(|text| text.map(marked)).collect::<StringArray>())
+    } else {
+        texts
     }
 }
 

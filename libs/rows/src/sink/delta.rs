@@ -300,11 +300,12 @@ fn places_of(path: &str, table: &Schema, rows: &Schema) -> Result<Vec<usize>, Ro
             .index_of(name)
             .map_err(|_| format!("the table has a column '{name}', and the answers have none"))?;
         let (values, kept) = (rows.field(place).data_type(), column.data_type());
-        match fits(values, kept) {
-            true => Ok(place),
-            false => Err(format!(
+        if fits(values, kept) {
+            Ok(place)
+        } else {
+            Err(format!(
                 "column '{name}' is {values}, and {kept} in the table; change its type, or write elsewhere"
-            )),
+            ))
         }
     };
     table.fields().iter().map(|column| place(column).map_err(|reason| other_columns(path, reason))).collect()

@@ -68,9 +68,8 @@ impl FileSink {
         if let Some(folder) = folder {
             return folder.put_file(name_of(&address), aside).await;
         }
-        let persist = |aside: NamedTempFile| match is_once {
-            true => aside.persist_noclobber(&address),
-            false => aside.persist(&address),
+        let persist = |aside: NamedTempFile| {
+            if is_once { aside.persist_noclobber(&address) } else { aside.persist(&address) }
         };
         let kept = aside.as_file().sync_all().and_then(|()| persist(aside).map_err(|error| error.error));
         kept.map(drop).map_err(|error| RowsError::file(address, error))

@@ -103,9 +103,10 @@ impl FolderSink {
             None => self.next_file()?,
         };
         current.write(&self.binding.without_columns(rows)?)?;
-        match current.rows >= FILE_ROWS {
-            true => self.whole.push(current.end()?),
-            false => self.current = Some(current),
+        if current.rows >= FILE_ROWS {
+            self.whole.push(current.end()?)
+        } else {
+            self.current = Some(current)
         }
         Ok(())
     }
@@ -165,12 +166,11 @@ pub(super) async fn require_empty(
     }
     let mut others = folder.answers().await?;
     others.retain(|name| ours.is_empty() || !name.starts_with(ours));
-    match any_has_rows(folder, &others).await? {
-        false => Ok(others),
-        true => {
-            let reason = "there are files in it; --write append leaves them, --write replace removes them";
-            Err(RowsError::file(&folder.name, reason))
-        }
+    if any_has_rows(folder, &others).await? {
+        let reason = "there are files in it; --write append leaves them, --write replace removes them";
+        Err(RowsError::file(&folder.name, reason))
+    } else {
+        Ok(others)
     }
 }
 

@@ -32,9 +32,12 @@ impl SinkTarget {
             let replaced = self.replaced_file_names(to).await?;
             read.retain(|file| replaced.contains(file_name(file)));
         }
-        let is_taken = |file: &&String| match is_in_bucket(to) {
-            true => is_same_address(to, file, is_folder),
-            false => is_same_file(Path::new(to), Path::new(file), is_folder),
+        let is_taken = |file: &&String| {
+            if is_in_bucket(to) {
+                is_same_address(to, file, is_folder)
+            } else {
+                is_same_file(Path::new(to), Path::new(file), is_folder)
+            }
         };
         match read.iter().find(is_taken) {
             None => Ok(()),

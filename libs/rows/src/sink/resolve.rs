@@ -122,9 +122,12 @@ impl SinkTarget {
                 columns_below(Folder::existing(root).ok().flatten()).await.ok().flatten().unwrap_or_default()
             }
         };
-        let holder = |column: &String| match kept.iter().any(|it| it.eq_ignore_ascii_case(column)) {
-            true => Some("`keep` names it"),
-            false => earlier.contains(column).then_some("earlier files have it"),
+        let holder = |column: &String| {
+            if kept.iter().any(|it| it.eq_ignore_ascii_case(column)) {
+                Some("`keep` names it")
+            } else {
+                earlier.contains(column).then_some("earlier files have it")
+            }
         };
         self.placement.warning = partition.0.iter().find_map(|(column, _)| {
             Some(format!("the files have the column '{column}' because {}, so pandas cannot read all partitions together", holder(column)?))

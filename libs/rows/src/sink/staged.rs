@@ -359,9 +359,10 @@ async fn commit_table(
         let name = run.staged(&format!("{piece}.json"));
         let Some(content) = folder.get(&name).await? else {
             // Another process may have committed the run and removed its files.
-            return match delta_commit::is_committed(folder, run).await? {
-                true => Ok(()),
-                false => Err(RowsError::file(&folder.name, format!("{name} is gone"))),
+            return if delta_commit::is_committed(folder, run).await? {
+                Ok(())
+            } else {
+                Err(RowsError::file(&folder.name, format!("{name} is gone")))
             };
         };
         let written: UncommittedFiles = serde_json::from_slice(&content).map_err(std::io::Error::other)?;

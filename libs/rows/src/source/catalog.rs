@@ -345,10 +345,7 @@ impl Plan {
         let files = self.parts.get(part).into_iter().flatten().filter_map(|slice| self.files.get(slice.file));
         let asked = files.map(|planned| async move {
             let tag = InputFile::known(&planned.name, planned.size)?.file.tag().await?;
-            match tag == planned.tag {
-                true => Ok(()),
-                false => Err(RowsError::Changed { path: planned.name.clone() }),
-            }
+            if tag == planned.tag { Ok(()) } else { Err(RowsError::Changed { path: planned.name.clone() }) }
         });
         futures::stream::iter(asked).buffered(ASKED_AT_ONCE).try_collect().await
     }

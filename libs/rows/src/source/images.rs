@@ -184,13 +184,14 @@ impl ImageScan {
 
     /// Returns `None` for a bad row.
     fn read(&self, file: &InputFile) -> Result<Option<Bytes>, RowsError> {
-        let reason = match file.file.size() > IMAGE_BYTES_MAX {
-            true => format!("it is larger than {} MiB", IMAGE_BYTES_MAX >> 20),
-            false => match file.file.read_at(0, IMAGE_BYTES_MAX) {
+        let reason = if file.file.size() > IMAGE_BYTES_MAX {
+            format!("it is larger than {} MiB", IMAGE_BYTES_MAX >> 20)
+        } else {
+            match file.file.read_at(0, IMAGE_BYTES_MAX) {
                 Ok(image) => return Ok(Some(image)),
                 Err(error) if file.file.is_remote() => return Err(RowsError::storage(&file.name, error)),
                 Err(error) => format!("it cannot be read: {error}"),
-            },
+            }
         };
         let origin = RowOrigin { file: Some(file.name.clone()), unit: "row", number: 1 };
         let values = Map::from_iter([(PATH.to_owned(), Value::from(file.name.as_str()))]);

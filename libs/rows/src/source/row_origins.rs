@@ -42,9 +42,10 @@ impl RowOrigins {
         };
         let name = self.files.get(file.value(row) as usize).cloned();
         let number = number.value(row).cast_unsigned();
-        match self.are_lines {
-            true => RowOrigin { file: name, unit: "line", number },
-            false => RowOrigin { file: name, unit: "row", number: number + 1 },
+        if self.are_lines {
+            RowOrigin { file: name, unit: "line", number }
+        } else {
+            RowOrigin { file: name, unit: "row", number: number + 1 }
         }
     }
 }

@@ -220,9 +220,10 @@ impl<'a> Exchange<'a> {
             message.payload().is_some() && self.sent(message) != Some(SendResult::Taken)
         };
         let asked = messages.iter().filter(|message| needs_answer(message));
-        let asked: Vec<Cow<'_, OwnedMessage>> = match self.setup.has_schemas {
-            true => asked.map(registry::with_id_in_value).collect(),
-            false => asked.map(Cow::Borrowed).collect(),
+        let asked: Vec<Cow<'_, OwnedMessage>> = if self.setup.has_schemas {
+            asked.map(registry::with_id_in_value).collect()
+        } else {
+            asked.map(Cow::Borrowed).collect()
         };
         let asked: Vec<&OwnedMessage> = asked.iter().map(AsRef::as_ref).collect();
         let (begun, mut before_commit) = (Instant::now(), Vec::new());
@@ -311,10 +312,8 @@ impl<'a> Exchange<'a> {
             }
             let has_schema = self.setup.has_schemas && matches!(answer, Some(Outgoing::Message(..)));
             let letter = letter(message, answer, self.to, &self.stream.dead_letters);
-            let message = match has_schema {
-                true => registry::without_id_in_headers(message),
-                false => Cow::Borrowed(message),
-            };
+            let message =
+                if has_schema { registry::without_id_in_headers(message) } else { Cow::Borrowed(message) };
             if let Err(error) = send(&self.writer, &message, place, &letter, tried == Some(SendResult::Alone))
             {
                 self.writer.context().add(place, Err(error.clone()));
@@ -368,23 +367,24 @@ impl<'a> Exchange<'a> {
         }
         let is_fatal =
             matches!(error, CommitError::Kafka(KafkaError::Transaction(error)) if error.is_fatal());
-        let is_undone = match is_exactly_once {
+        let is_undone = if is_exactly_once {
             // The queue is flushed first: an abort while answers are being sent would make the writer
             // unusable.
-            true => {
-                !is_fatal
-                    && self.flush().is_ok()
-                    && self.watchdog.watch(|| self.writer.abort_transaction(BROKER_TIMEOUT)).is_ok()
-            }
+
+            !is_fatal
+                && self.flush().is_ok()
+                && self.watchdog.watch(|| self.writer.abort_transaction(BROKER_TIMEOUT)).is_ok()
+        } else {
             // Purged messages leave a gap in the writer's sequence numbers, which brokers refuse.
-            false => !is_spoiled,
+            !is_spoiled
         };
-        match is_undone {
-            false => BatchError::Reconnect(why),
-            true => match self.go_back(messages, why) {
+        if is_undone {
+            match self.go_back(messages, why) {
                 BatchError::RetryLater(_) if has_found => BatchError::RetryNow,
                 trouble => trouble,
-            },
+            }
+        } else {
+            BatchError::Reconnect(why)
         }
     }
 
@@ -418,9 +418,10 @@ impl<'a> Exchange<'a> {
             return Ok(false);
         };
         let unknown = Some(RDKafkaErrorCode::UnknownTopicOrPartition);
-        match found.topics().iter().any(|one| one.error().map(Into::into) == unknown) {
-            true => Err(format!("the brokers have no topic {topic}")),
-            false => Ok(true),
+        if found.topics().iter().any(|one| one.error().map(Into::into) == unknown) {
+            Err(format!("the brokers have no topic {topic}"))
+        } else {
+            Ok(true)
         }
     }
 

@@ -258,11 +258,10 @@ fn exchange_for_ever(
             status.begun_in = setup.begun_in();
             let mut warnings = setup.resets.warnings();
             warnings.extend([early_deletion.clone(), scorer.warning()].into_iter().flatten());
-            match status.why.is_empty() && !warnings.is_empty() {
-                true => {
-                    say(&StreamStatus { why: warnings.join(". Also, "), is_warning: true, ..status.clone() })
-                }
-                false => say(&status),
+            if status.why.is_empty() && !warnings.is_empty() {
+                say(&StreamStatus { why: warnings.join(". Also, "), is_warning: true, ..status.clone() })
+            } else {
+                say(&status)
             }
         }
         watchdog.watch(|| drop(exchange));

@@ -22,9 +22,10 @@ pub fn parse_properties(text: &str) -> Result<BTreeMap<String, String>, RowsErro
         let refused = |why: &str| RowsError::Refused(format!("line {number}: {why}"));
         let (name, value) = line.split_once('=').ok_or_else(|| refused("expected name=value"))?;
         let (name, value) = (name.trim(), value.trim());
-        let checked = match registry::is_of_registry(name) {
-            true => registry::check_name(name),
-            false => check_client_property(name, value),
+        let checked = if registry::is_of_registry(name) {
+            registry::check_name(name)
+        } else {
+            check_client_property(name, value)
         };
         checked.map_err(|why| refused(&format!("{} {why}", printable(name))))?;
         properties.insert(name.to_owned(), value.to_owned());

@@ -98,9 +98,10 @@ fn lag(observer: &KafkaConsumer, topic: &str, positions: &TopicPartitionList) ->
         observer.offsets_for_times(wanted, LOOK_TIMEOUT)
     };
     // A partition has no position before its first message.
-    let committed = match positions.elements().iter().all(|one| matches!(one.offset(), Offset::Offset(_))) {
-        true => TopicPartitionList::new(),
-        false => observer.committed_offsets(positions.clone(), LOOK_TIMEOUT)?,
+    let committed = if positions.elements().iter().all(|one| matches!(one.offset(), Offset::Offset(_))) {
+        TopicPartitionList::new()
+    } else {
+        observer.committed_offsets(positions.clone(), LOOK_TIMEOUT)?
     };
     let (ends, begins) = (offsets_of(Offset::End)?, offsets_of(Offset::Beginning)?);
     let of_partition = |one: &rdkafka::topic_partition_list::TopicPartitionListElem<'_>| {

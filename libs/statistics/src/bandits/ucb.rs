@@ -20,9 +20,12 @@ pub fn ucb1(arms: &[ArmTotals], alpha: f64) -> Vec<f64> {
     let pulls: f64 = arms.iter().map(|arm| arm.count).sum();
     // A discounted number of pulls may be below 1, where the logarithm is negative, so it counts as 1.
     let logarithm = pulls.max(1.0).ln();
-    let index = |arm: &ArmTotals| match arm.count > 0.0 {
-        true => arm.sum / arm.count + alpha * (2.0 * logarithm / arm.count).sqrt(),
-        false => f64::INFINITY,
+    let index = |arm: &ArmTotals| {
+        if arm.count > 0.0 {
+            arm.sum / arm.count + alpha * (2.0 * logarithm / arm.count).sqrt()
+        } else {
+            f64::INFINITY
+        }
     };
     arms.iter().map(index).collect()
 }

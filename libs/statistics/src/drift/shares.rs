@@ -54,13 +54,12 @@ fn histogram(reference: &[Bin], sorted: &[f64]) -> Option<BinShares> {
     let low = reference.first()?.mean.min(*sorted.get(outside)?);
     let high = reference.last()?.mean.max(sorted[sorted.len() - 1 - outside]);
     // Each bin gets the same number of whole numbers, or the histogram would look like a comb.
-    let (low, width, count) = match sorted.iter().all(|number| number.fract() == 0.0) {
-        true => {
-            let span = high.ceil() - low.floor() + 1.0;
-            let width = (span / BINS as f64).ceil();
-            (low.floor() - 0.5, width, ((span / width).ceil() as usize).clamp(1, BINS))
-        }
-        false => (low, ((high - low) / BINS as f64).max(f64::MIN_POSITIVE), BINS),
+    let (low, width, count) = if sorted.iter().all(|number| number.fract() == 0.0) {
+        let span = high.ceil() - low.floor() + 1.0;
+        let width = (span / BINS as f64).ceil();
+        (low.floor() - 0.5, width, ((span / width).ceil() as usize).clamp(1, BINS))
+    } else {
+        (low, ((high - low) / BINS as f64).max(f64::MIN_POSITIVE), BINS)
     };
     let (mut bins, mut before) = (Vec::with_capacity(count), [0.0; 2]);
     for bin in 1..=count {

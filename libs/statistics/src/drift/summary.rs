@@ -134,9 +134,10 @@ impl Summary {
                 let distance = largest_gap(bins, &numbers);
                 let (before, now) = divisors.apply(total(bins) as u64, numbers.len() as u64);
                 let p_value = distance_p_value(distance, before.ceil() as usize, now.ceil() as usize);
-                Some(match is_small {
-                    true => DriftMethod::KolmogorovSmirnov.found(p_value, p_value),
-                    false => DriftMethod::KolmogorovSmirnovDistance.found(distance, p_value),
+                Some(if is_small {
+                    DriftMethod::KolmogorovSmirnov.found(p_value, p_value)
+                } else {
+                    DriftMethod::KolmogorovSmirnovDistance.found(distance, p_value)
                 })
             }
             (Self::Numbers(_), _) => None,
@@ -147,9 +148,10 @@ impl Summary {
                 }
                 let (reference, current) = with_other(named, *other, current);
                 let p_value = categories_p_value(&reference, &current, divisors)?;
-                Some(match is_small {
-                    true => DriftMethod::ChiSquared.found(p_value, p_value),
-                    false => DriftMethod::JensenShannon.found(jensen_shannon(&reference, &current), p_value),
+                Some(if is_small {
+                    DriftMethod::ChiSquared.found(p_value, p_value)
+                } else {
+                    DriftMethod::JensenShannon.found(jensen_shannon(&reference, &current), p_value)
                 })
             }
         })

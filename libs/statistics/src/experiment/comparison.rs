@@ -178,9 +178,10 @@ pub fn compare(
 /// Error for an unbounded metric with too few observations or units.
 fn too_few(have: u64, need: u64, units: u64) -> InferenceError {
     if have < need {
-        let what = match need > AsymptoticSequence::OBSERVATIONS_MIN {
-            true => "observations of values that are spread so unevenly",
-            false => "observations of an unbounded metric",
+        let what = if need > AsymptoticSequence::OBSERVATIONS_MIN {
+            "observations of values that are spread so unevenly"
+        } else {
+            "observations of an unbounded metric"
         };
         return InferenceError::TooFew { what, have, need };
     }

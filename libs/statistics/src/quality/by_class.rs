@@ -45,9 +45,12 @@ impl ClassSample {
     /// The binary sample whose positive class is `class`. That of a binary classifier has no scores.
     fn against_rest(&self, class: usize) -> Self {
         let is_class = |all: &Vec<u16>| all.iter().map(|one| u16::from(usize::from(*one) == class)).collect();
-        let column = |all: &Vec<f64>| match self.is_binary() {
-            true => Vec::new(),
-            false => all.iter().skip(class).step_by(self.width()).copied().collect(),
+        let column = |all: &Vec<f64>| {
+            if self.is_binary() {
+                Vec::new()
+            } else {
+                all.iter().skip(class).step_by(self.width()).copied().collect()
+            }
         };
         Self {
             classes: [format!("not {}", self.classes[class]), self.classes[class].clone()].into(),

@@ -81,9 +81,10 @@ pub fn metrics(lists: &[ListScores], units: &Units) -> MetricValues {
             return Err("the numbers are too large".to_owned());
         }
         // On the scale of a comparison, NDCG has no upper limit.
-        Ok(match values().any(|value| value > 1.0 + 1e-9) {
-            true => Estimate::normal(value, error, 0.0, f64::MAX),
-            false => Estimate::logit(value.clamp(0.0, 1.0), error, count),
+        Ok(if values().any(|value| value > 1.0 + 1e-9) {
+            Estimate::normal(value, error, 0.0, f64::MAX)
+        } else {
+            Estimate::logit(value.clamp(0.0, 1.0), error, count)
         })
     })
 }

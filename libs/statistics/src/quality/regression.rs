@@ -33,10 +33,11 @@ impl NumberSample {
             Metric::Mae => Some(absolute(&self.errors())),
             Metric::Rmse => Some(root_of_squares(&self.errors())),
             Metric::Bias => Some(Linearized::mean(self.errors().into_iter())),
-            Metric::Mape => Some(self.ratio(|error, label| match label == 0.0 {
-                true => (0.0, 0.0),
-                false => ((error / label).abs(), 1.0),
-            })),
+            Metric::Mape => {
+                Some(self.ratio(
+                    |error, label| if label == 0.0 { (0.0, 0.0) } else { ((error / label).abs(), 1.0) },
+                ))
+            }
             Metric::R2 => {
                 let mean = self.labels.iter().sum::<f64>() / self.labels.len() as f64;
                 let mut unexplained = self.ratio(|error, label| (error * error, (label - mean).powi(2)));

@@ -209,9 +209,10 @@ impl LabelledSample {
             _ => units.squares(rows, |row| terms[row]) * bessel(units.len(rows)),
         };
         let variance = of_terms + rare_variance;
-        match (value * value).is_finite() && variance.is_finite() {
-            true => Ok(variance.sqrt()),
-            false => Err("the numbers are too large".to_owned()),
+        if (value * value).is_finite() && variance.is_finite() {
+            Ok(variance.sqrt())
+        } else {
+            Err("the numbers are too large".to_owned())
         }
     }
 }

@@ -153,9 +153,12 @@ fn link_of(objective: &str) -> Result<(Link, f64), TreeError> {
 
 /// Reads one list of categories for each categorical column of pandas, in the order of the columns.
 fn pandas_lists(json: &str) -> Result<Vec<CategoryValues>, TreeError> {
-    serde_json::from_str(json).map(Option::unwrap_or_default).map_err(|error| match error.is_eof() {
-        true => invalid(CUT_OFF),
-        false => unsupported("its pandas categories are not lists of strings or integers"),
+    serde_json::from_str(json).map(Option::unwrap_or_default).map_err(|error| {
+        if error.is_eof() {
+            invalid(CUT_OFF)
+        } else {
+            unsupported("its pandas categories are not lists of strings or integers")
+        }
     })
 }
 
@@ -231,11 +234,13 @@ impl Forest {
         // A negative child is the complement of a leaf's index.
         let mut next = |child: i32| match usize::try_from(child) {
             Err(_) if !child as usize <= count => Ok(Branch::Leaf(first_leaf + !child as usize)),
-            Ok(split) if split < count => match std::mem::replace(&mut has_parent[split], true) || split == 0
-            {
-                true => Err(invalid("there is a cycle, or a node with two parents")),
-                false => Ok(Branch::Split(first_split + split)),
-            },
+            Ok(split) if split < count => {
+                if std::mem::replace(&mut has_parent[split], true) || split == 0 {
+                    Err(invalid("there is a cycle, or a node with two parents"))
+                } else {
+                    Ok(Branch::Split(first_split + split))
+                }
+            }
             _ => Err(invalid("a branch leads to no node")),
         };
         for (index, (column, threshold)) in features.into_iter().zip(thresholds).enumerate() {

@@ -46,9 +46,10 @@ impl<'a> KeySets<'a> {
             self.keys += set.end() + 1;
             self.all.push(set);
         }
-        match self.keys > KEYS_MAX {
-            true => Err(TreeError::Unsupported(format!("its splits list more than {KEYS_MAX} categories"))),
-            false => Ok(number),
+        if self.keys > KEYS_MAX {
+            Err(TreeError::Unsupported(format!("its splits list more than {KEYS_MAX} categories")))
+        } else {
+            Ok(number)
         }
     }
 }

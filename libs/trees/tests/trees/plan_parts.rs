@@ -190,9 +190,10 @@ proptest! {
         let mut features = Vec::from_iter(tables.iter().cycle().take(tables.len().max(repeats)).map(table));
         features.insert(features.len() / 2, json!({ "source": { "number": 0 }, "ops": [] }));
         let (weights, mut data) = (Vec::from_iter((1..=features.len()).map(|weight| weight as f64)), Data::default());
-        let predictor = match has_trees {
-            true => stumps(&weights, &mut data),
-            false => json!({ "linear": { "weights": data.floats(&weights), "bases": ["0.0"] } }),
+        let predictor = if has_trees {
+            stumps(&weights, &mut data)
+        } else {
+            json!({ "linear": { "weights": data.floats(&weights), "bases": ["0.0"] } })
         };
         let mut texts = vec![Some("a"), Some("b"), Some("c"), Some("d"), Some("e"), Some("f")];
         let lookup = json!({ "column": 1, "keys": { "strings": texts }, "gap": 6, "unknown": 7, "refuses_infinite": false });

@@ -90,9 +90,10 @@ pub async fn refresh(login: &Login, channel: Channel) -> KnownNodes {
         .into_iter()
         .map(|node| KnownNode { grpc: node.grpc_address, rest: node.rest_address })
         .collect();
-    let known = match nodes.is_empty() {
-        true => KnownNodes { login: login.server.clone(), ..KnownNodes::of(login) },
-        false => KnownNodes { login: login.server.clone(), nodes },
+    let known = if nodes.is_empty() {
+        KnownNodes { login: login.server.clone(), ..KnownNodes::of(login) }
+    } else {
+        KnownNodes { login: login.server.clone(), nodes }
     };
     if let Some(path) = private_file::path(FILE) {
         let _ = private_file::write(&path, &known);

@@ -43,9 +43,10 @@ impl Snippets {
     pub fn new(example: &Example<'_>, target: &SnippetTarget<'_>) -> Self {
         let notes: Vec<String> = example.key_note().into_iter().chain(target.notes()).collect();
         if example.has_files() && target.takes_rows {
-            let snippets = match example.fields().count() == 1 && example.size() == 1 {
-                true => Self::with_upload(target),
-                false => Self::with_file(example, target),
+            let snippets = if example.fields().count() == 1 && example.size() == 1 {
+                Self::with_upload(target)
+            } else {
+                Self::with_file(example, target)
             };
             return Self { notes: [snippets.notes, notes].concat(), ..snippets };
         }
@@ -218,8 +219,9 @@ fn string(text: &str) -> String {
 
 /// Quotes a word for the shell, if that is needed.
 fn word(text: &str) -> String {
-    match text.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_.:/+".contains(letter)) {
-        true => text.to_owned(),
-        false => format!("'{}'", text.replace('\'', r"'\''")),
+    if text.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_.:/+".contains(letter)) {
+        text.to_owned()
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
     }
 }

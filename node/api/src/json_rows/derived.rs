@@ -75,12 +75,14 @@ pub(super) fn derive(body: Json<'_>, schema: &RequestSchema, dialect: Dialect) -
     let mut is_complete = !cells.has_others && rows > 0;
     let (mut kept, mut problem) = (Vec::new(), cells.problem.map(RequestError::from));
     for (field, values) in schema.fields.iter().zip(&cells.by_field) {
-        let added = match values.is_empty() {
-            true if field.presence == Presence::Required => {
+        let added = if values.is_empty() {
+            if field.presence == Presence::Required {
                 Err(located(None, &field.name, "is missing").into())
+            } else {
+                Ok(None)
             }
-            true => Ok(None),
-            false => add_field(field, values, rows, dialect, &mut request),
+        } else {
+            add_field(field, values, rows, dialect, &mut request)
         };
         is_complete &= added.is_ok();
         match added {

@@ -392,9 +392,10 @@ fn string(value: Json<'_>) -> Result<String, String> {
 }
 
 fn of_kind<'j>(key: &str, value: Json<'j>, kind: JsonKind) -> Result<Json<'j>, String> {
-    match value.kind() == kind {
-        true => Ok(value),
-        false => Err(format!("'{key}' must be {}, and is {}", kind.in_words(), value.kind().in_words())),
+    if value.kind() == kind {
+        Ok(value)
+    } else {
+        Err(format!("'{key}' must be {}, and is {}", kind.in_words(), value.kind().in_words()))
     }
 }
 

@@ -89,9 +89,10 @@ impl Random {
             integer => {
                 let size = integer.element_bytes().unwrap();
                 let bits = self.pick(&[bits, 0, u64::MAX, 1 << 63, u64::MAX >> 1]);
-                let number = match integer.name().starts_with('U') {
-                    true => i128::from(bits >> (64 - 8 * size)),
-                    false => i128::from(bits.cast_signed() >> (64 - 8 * size)),
+                let number = if integer.name().starts_with('U') {
+                    i128::from(bits >> (64 - 8 * size))
+                } else {
+                    i128::from(bits.cast_signed() >> (64 - 8 * size))
                 };
                 let point = if size < 8 { self.pick(&["", ".0"]) } else { "" };
                 (format!("{number}{point}"), number.to_le_bytes()[..size].to_vec())

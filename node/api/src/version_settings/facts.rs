@@ -67,12 +67,11 @@ pub fn keep_names(own: &[String], given: &[String], has_columns: bool) -> bool {
     let plain =
         |name: &String| String::from_iter(name.chars().filter(|it| it.is_alphanumeric())).to_lowercase();
     let [own, given] = [own, given].map(|names| Vec::from_iter(names.iter().map(plain)));
-    match has_columns {
-        true => own.is_empty() || own == given,
-        false => {
-            let given = std::collections::HashSet::<_>::from_iter(&given);
-            own.iter().all(|name| given.contains(name))
-        }
+    if has_columns {
+        own.is_empty() || own == given
+    } else {
+        let given = std::collections::HashSet::<_>::from_iter(&given);
+        own.iter().all(|name| given.contains(name))
     }
 }
 

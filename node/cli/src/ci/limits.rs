@@ -55,9 +55,10 @@ impl Limit {
             Ok(measured) => measured,
             Err(reason) => return Check::failed(self.name, reason),
         };
-        let (passed, word) = match self.measure.is_better_if_larger() == Some(true) {
-            true => (found >= self.value, "at least"),
-            false => (found <= self.value, "at most"),
+        let (passed, word) = if self.measure.is_better_if_larger() == Some(true) {
+            (found >= self.value, "at least")
+        } else {
+            (found <= self.value, "at most")
         };
         let words: String = quality.skipped_words.iter().map(|word| format!(" or with '{word}'")).collect();
         let unlabelled = match quality.unlabelled {

@@ -506,9 +506,10 @@ fn differences(found: &Differences, whose: &str) -> String {
         format!("{name} differs in {share:.1}%, by {mean:.4} on average and {:.4} at most", of.largest)
     };
     let differing: Vec<String> = found.outputs.iter().filter(|(_, of)| of.rows > 0).map(line).collect();
-    match differing.is_empty() {
-        true => format!("the same as those of the live version to {all} {whose}"),
-        false => format!("beside the live version, asked the same {all} {whose}: {}", differing.join("; ")),
+    if differing.is_empty() {
+        format!("the same as those of the live version to {all} {whose}")
+    } else {
+        format!("beside the live version, asked the same {all} {whose}: {}", differing.join("; "))
     }
 }
 

@@ -74,10 +74,7 @@ fn measure(models: &[Arc<LocalScorer>], rows: &[Vec<Tensor>]) -> Result<Vec<Time
         times.sort_unstable();
         Times(times)
     };
-    match times.iter().any(Vec::is_empty) {
-        true => Err(refusal),
-        false => Ok(times.into_iter().map(sorted).collect()),
-    }
+    if times.iter().any(Vec::is_empty) { Err(refusal) } else { Ok(times.into_iter().map(sorted).collect()) }
 }
 
 impl Times {

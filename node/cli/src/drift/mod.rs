@@ -89,9 +89,10 @@ impl DriftArgs {
 }
 
 pub fn run(server: &str, args: DriftArgs) -> Result<(), CliError> {
-    let left = match args.reference.is_some() && !args.no_save {
-        true => "`starling get driftreferences` shows whether the reference was stored",
-        false => "nothing was changed",
+    let left = if args.reference.is_some() && !args.no_save {
+        "`starling get driftreferences` shows whether the reference was stored"
+    } else {
+        "nothing was changed"
     };
     on_runtime(unless_interrupted(left, Box::pin(compare(server, args))))
 }
@@ -129,12 +130,10 @@ async fn compare(server: &str, args: DriftArgs) -> Result<(), CliError> {
         },
     };
     report::show(&found, &args.model, args.output, periods)?;
-    match found.columns.is_empty() && found.other_columns.is_empty() {
-        true => Err(CliError::No(format!(
-            "no column of {} could be compared, so its drift is unknown",
-            args.model
-        ))),
-        false => Ok(()),
+    if found.columns.is_empty() && found.other_columns.is_empty() {
+        Err(CliError::No(format!("no column of {} could be compared, so its drift is unknown", args.model)))
+    } else {
+        Ok(())
     }
 }
 

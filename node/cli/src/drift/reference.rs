@@ -139,11 +139,10 @@ pub async fn check_reference(table: &str) -> Result<(), CliError> {
     while let Some(batch) = batches.next().await {
         rows += batch?.len();
     }
-    match rows < ROWS_MIN as usize {
-        true => Err(CliError::Local(format!(
-            "--monitor needs a table of at least {ROWS_MIN} rows, and has {rows}"
-        ))),
-        false => Ok(()),
+    if rows < ROWS_MIN as usize {
+        Err(CliError::Local(format!("--monitor needs a table of at least {ROWS_MIN} rows, and has {rows}")))
+    } else {
+        Ok(())
     }
 }
 

@@ -129,10 +129,7 @@ pub async fn run(server: &str, args: FeedbackArgs) -> Result<(), CliError> {
     let result = answer.results.into_iter().next();
     let result = result.ok_or_else(|| CliError::No("the node has answered nothing".to_owned()))?;
     let text = in_words(&result);
-    match is_fine(result.verdict()) {
-        true => output::print_done(&text),
-        false => Err(CliError::No(text)),
-    }
+    if is_fine(result.verdict()) { output::print_done(&text) } else { Err(CliError::No(text)) }
 }
 
 fn in_words(result: &FeedbackResult) -> String {

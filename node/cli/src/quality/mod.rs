@@ -263,14 +263,14 @@ fn comparison(comparison: &QualityComparison) -> Vec<String> {
     let [rows, labeled, logged] = [comparison.rows, comparison.labeled, comparison.logged].map(HumanCount);
     let source = if source.is_empty() { String::new() } else { format!(" ({source})") };
     let are_rankers = comparison.metrics.iter().any(|metric| metric.name == Metric::Ndcg.name());
-    let mut lines = vec![match are_rankers {
-        true => format!(
-            "{baseline} and {candidate}, each on its own requests; {labeled} of {logged} have a label"
-        ),
-        false => format!(
+    let heading = if are_rankers {
+        format!("{baseline} and {candidate}, each on its own requests; {labeled} of {logged} have a label")
+    } else {
+        format!(
             "{baseline} and {candidate} on the same {rows} rows{source}; {labeled} of {logged} predictions have a label"
-        ),
-    }];
+        )
+    };
+    let mut lines = vec![heading];
     lines.extend(differences(comparison, &comparison.metrics));
     if let Some(counts) =
         comparison.counts.filter(|counts| counts.candidate_failures + counts.live_failures > 0)

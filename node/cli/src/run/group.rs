@@ -20,13 +20,12 @@ pub(super) fn names(model: &str, is_file: bool, from: &str, to: &str) -> GroupNa
     let stem = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
     let topic = |address: &str| address.rsplit('/').next().unwrap_or_default().to_owned();
     let name = |model: &str| format!("starling-{model}-{}-{}", topic(from), topic(to));
-    let now = match is_file {
-        false => name(model),
-        true => {
-            let path = absolute(path).unwrap_or_else(|_| PathBuf::from(path));
-            let hash = hex::encode(Sha256::digest(path.as_os_str().as_encoded_bytes()));
-            name(&format!("{stem}-{}", &hash[..2 * BYTES]))
-        }
+    let now = if is_file {
+        let path = absolute(path).unwrap_or_else(|_| PathBuf::from(path));
+        let hash = hex::encode(Sha256::digest(path.as_os_str().as_encoded_bytes()));
+        name(&format!("{stem}-{}", &hash[..2 * BYTES]))
+    } else {
+        name(model)
     };
     GroupNames { before: name(&stem), now }
 }

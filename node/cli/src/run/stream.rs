@@ -19,24 +19,19 @@ use super::{group, open_model};
 use crate::{CliError, output};
 
 pub(super) async fn answers(server: &str, args: &RunArgs) -> Result<StreamScorer, CliError> {
-    let model = match args.is_of_file() {
-        false if args.max_batch.is_some() => {
-            let why = "--max-batch is for a model that runs on this machine; the cluster batches these messages by the settings of the version";
-            return Err(CliError::Local(why.to_owned()));
-        }
-        false => {
-            let uses_defaults = args.on_outage.as_deref() == Some("default");
-            let on_outage = if uses_defaults { OnOutage::Default } else { OnOutage::Wait };
-            ModelLocation::cluster(server, &args.model, &args.version, on_outage).await?
-        }
-        true => {
-            let file =
-                ModelFile { max_batch: args.max_batch, ..ModelFile::at(args.model_to_open().as_ref()) };
-            let model = open_model::load(file, runtime_options(args.device)?).await?;
-            let model = model.with_call_options(&args.call_options()).map_err(CliError::Local)?;
-            model.check_batching(output::remark);
-            ModelLocation::here(model)
-        }
+    let model = if args.is_of_file() {
+        let file = ModelFile { max_batch: args.max_batch, ..ModelFile::at(args.model_to_open().as_ref()) };
+        let model = open_model::load(file, runtime_options(args.device)?).await?;
+        let model = model.with_call_options(&args.call_options()).map_err(CliError::Local)?;
+        model.check_batching(output::remark);
+        ModelLocation::here(model)
+    } else if args.max_batch.is_some() {
+        let why = "--max-batch is for a model that runs on this machine; the cluster batches these messages by the settings of the version";
+        return Err(CliError::Local(why.to_owned()));
+    } else {
+        let uses_defaults = args.on_outage.as_deref() == Some("default");
+        let on_outage = if uses_defaults { OnOutage::Default } else { OnOutage::Wait };
+        ModelLocation::cluster(server, &args.model, &args.version, on_outage).await?
     };
     let options = args.options();
     let (runtime, row_path) = (tokio::runtime::Handle::current(), args.value.clone());

@@ -145,18 +145,18 @@ impl PortEntry {
         let is_in_span = traced.is_some()
             || tracing::enabled!(Level::DEBUG)
             || !endpoint.is_some_and(Endpoint::is_prediction);
-        let span = match is_in_span {
+        let span = if is_in_span {
             // The span has the level of errors, so that the id is logged at every log level.
-            true => {
-                let trace_id = traced.as_ref().map(|span| format!("{:032x}", span.traceparent().trace_id));
-                tracing::error_span!(
-                    "request",
-                    request_id = request_id.as_str(),
-                    operation = name(endpoint),
-                    trace_id
-                )
-            }
-            false => Span::none(),
+
+            let trace_id = traced.as_ref().map(|span| format!("{:032x}", span.traceparent().trace_id));
+            tracing::error_span!(
+                "request",
+                request_id = request_id.as_str(),
+                operation = name(endpoint),
+                trace_id
+            )
+        } else {
+            Span::none()
         };
         // An unknown path needs only the smallest role of an identified caller.
         let least = endpoint.map_or(Role::Viewer, |endpoint| endpoint.least);
@@ -251,9 +251,12 @@ impl PortEntry {
 
     fn refuse(&self, refusal: AuthError, endpoint: Option<&Endpoint>) -> Response<ResponseBody> {
         let text = refusal.to_string();
-        let error = |status| match endpoint.is_some_and(Endpoint::has_errors_in_objects) {
-            true => RestError::new(status, text.as_str()).in_object(),
-            false => RestError::new(status, text.as_str()),
+        let error = |status| {
+            if endpoint.is_some_and(Endpoint::has_errors_in_objects) {
+                RestError::new(status, text.as_str()).in_object()
+            } else {
+                RestError::new(status, text.as_str())
+            }
         };
         match (self.protocol, refusal) {
             (PortProtocol::Grpc, _) => Status::from(refusal).into_http(),
@@ -297,12 +300,13 @@ impl PortEntry {
     ) -> Response<ResponseBody> {
         let routed = match self.protocol {
             PortProtocol::Grpc => {
-                let read = match endpoint.is_prediction() {
-                    true => match grpc::infer::answer(&self.node, &mut request, &caller).await {
+                let read = if endpoint.is_prediction() {
+                    match grpc::infer::answer(&self.node, &mut request, &caller).await {
                         Ok(answer) => return answer,
                         Err(not_taken) => not_taken,
-                    },
-                    false => grpc::infer::Fallback::default(),
+                    }
+                } else {
+                    grpc::infer::Fallback::default()
                 };
                 grpc::routed(*request, read, endpoint, &self.node)
             }

@@ -176,9 +176,10 @@ impl FeedbackService {
                 let answer = match next {
                     Ok(Some(request)) => {
                         // The first request was admitted together with the stream.
-                        let admitted = match std::mem::replace(&mut has_begun, true) {
-                            true => admit_in_time(&node, &headers).await,
-                            false => Ok(()),
+                        let admitted = if std::mem::replace(&mut has_begun, true) {
+                            admit_in_time(&node, &headers).await
+                        } else {
+                            Ok(())
                         };
                         match admitted {
                             Ok(()) => answer(&node, &models, request, timeout).await,

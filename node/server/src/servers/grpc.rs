@@ -74,9 +74,10 @@ pub(super) fn routed(
     if endpoint.is_prediction() && infer::takes_long(&head.headers, &read) {
         head.extensions.insert(node.large_messages.clone());
     }
-    let body = match read.is_empty() {
-        true => Body::new(CallBody::new(rest, endpoint, &mut head, node)),
-        false => Body::new(CallBody::new(Replayed { read, rest }, endpoint, &mut head, node)),
+    let body = if read.is_empty() {
+        Body::new(CallBody::new(rest, endpoint, &mut head, node))
+    } else {
+        Body::new(CallBody::new(Replayed { read, rest }, endpoint, &mut head, node))
     };
     http::Request::from_parts(head, body)
 }
@@ -313,9 +314,10 @@ impl InferenceService {
         models.check(&named.model)?;
         let parameter = parameters.keys().next().map(String::as_str);
         repository::load(&self.node, &named.model, parameter, patience).await.map_err(refused)?;
-        Ok(Response::new(match named.by_kserve {
-            true => RepositoryModelLoadResponse { model_name: named.model, is_loaded: true },
-            false => RepositoryModelLoadResponse::default(),
+        Ok(Response::new(if named.by_kserve {
+            RepositoryModelLoadResponse { model_name: named.model, is_loaded: true }
+        } else {
+            RepositoryModelLoadResponse::default()
         }))
     }
 
@@ -404,9 +406,10 @@ struct NamedModel {
 impl NamedModel {
     /// KServe's clients send the model's name in the field where Triton's clients send the repository.
     fn of(model: String, repository: String) -> Self {
-        match model.is_empty() {
-            true => Self { model: repository, by_kserve: true },
-            false => Self { model, by_kserve: false },
+        if model.is_empty() {
+            Self { model: repository, by_kserve: true }
+        } else {
+            Self { model, by_kserve: false }
         }
     }
 }

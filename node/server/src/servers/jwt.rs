@@ -117,9 +117,10 @@ impl Provider {
         };
         let Some(key) = key else {
             self.unknown_key.notify_one();
-            return Err(refused(match keys.is_empty() {
-                true => "this node has no keys of the issuer yet; its log says why",
-                false => "its key is none that the issuer publishes; try again in ten seconds if it is new",
+            return Err(refused(if keys.is_empty() {
+                "this node has no keys of the issuer yet; its log says why"
+            } else {
+                "its key is none that the issuer publishes; try again in ten seconds if it is new"
             }));
         };
         let decoded = decode::<Claims>(token, key, &self.validation);

@@ -87,10 +87,7 @@ fn refuse_sequence(key: &str, parameter: &InferParameter) -> Result<(), InferErr
         Some(ParameterChoice::StringParam(text)) => text.is_empty(),
         Some(ParameterChoice::DoubleParam(_)) => false,
     };
-    match is_nothing {
-        true => Ok(()),
-        false => Err(Unsupported::Sequences.of(&format!("parameter '{key}'"))),
-    }
+    if is_nothing { Ok(()) } else { Err(Unsupported::Sequences.of(&format!("parameter '{key}'"))) }
 }
 
 fn text(key: &str, parameter: &InferParameter) -> Result<String, InferError> {

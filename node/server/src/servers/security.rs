@@ -239,10 +239,10 @@ impl Security {
 
     /// `shown` is the right by the caller's token.
     fn code_right<B>(&self, peer: &Peer, request: &Request<B>, shown: CodePermission) -> CodePermission {
-        let origin = match peer.is_local() && !is_proxied(peer, request) {
-            true if peer.owner() == SocketOwner::Own => RequestOrigin::OwnUser,
-            true => RequestOrigin::ThisMachine,
-            false => RequestOrigin::OtherMachine,
+        let origin = if peer.is_local() && !is_proxied(peer, request) {
+            if peer.owner() == SocketOwner::Own { RequestOrigin::OwnUser } else { RequestOrigin::ThisMachine }
+        } else {
+            RequestOrigin::OtherMachine
         };
         code_permission::decide(shown, origin, self.insecure)
     }
@@ -344,16 +344,22 @@ impl Security {
             // Other tokens are meant for other systems, such as a proxy in between.
             _ => {}
         }
-        let principal = match peer.is_local() {
-            true if self.insecure => Principal::local(),
-            false if self.insecure => Principal::anonymous(),
-            true if !self.trusts_loopback => return Err(AuthError::Nobody),
-            true if request.extensions().get::<ListedOrigin>().is_some() && is_own_name(asked(request)) => {
+        let principal = if peer.is_local() {
+            if self.insecure {
+                Principal::local()
+            } else if !self.trusts_loopback {
+                return Err(AuthError::Nobody);
+            } else if request.extensions().get::<ListedOrigin>().is_some() && is_own_name(asked(request)) {
                 return Ok((AuthContext::everywhere(Principal::local()), Role::Predictor));
+            } else if is_of_other_site(request) {
+                return Err(AuthError::OtherSite);
+            } else {
+                Principal::local()
             }
-            true if is_of_other_site(request) => return Err(AuthError::OtherSite),
-            true => Principal::local(),
-            false => return Err(AuthError::Nobody),
+        } else if self.insecure {
+            Principal::anonymous()
+        } else {
+            return Err(AuthError::Nobody);
         };
         Ok((AuthContext::everywhere(principal), Role::Admin))
     }

@@ -68,10 +68,7 @@ struct Lines {
 impl Lines {
     /// Returns the number of lines that were lost before this one.
     fn write(&mut self, out: BorrowedFd<'_>, line: &[u8]) -> io::Result<u64> {
-        let whole = match self.is_torn {
-            true => &[b"\n", line].concat(),
-            false => line,
-        };
+        let whole = if self.is_torn { &[b"\n", line].concat() } else { line };
         let mut rest = whole;
         while !rest.is_empty() {
             match self.write_piece(out, &rest[..rest.len().min(PIECE_BYTES)]) {

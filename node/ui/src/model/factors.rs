@@ -86,12 +86,11 @@ fn table(versions: &[OfVersion]) -> Markup {
 pub(crate) async fn page(visit: PageRequest, Path(name): Path<String>, headers: HeaderMap) -> Page {
     let versions = newest(&find(&visit.api, &name).await?);
     // A link from another site reads nothing by itself.
-    let answer = match query::is_own(&headers) {
-        true => {
-            let request = ModelFactorsRequest { model: name.clone(), versions: versions.clone() };
-            Some(visit.api.model_factors(request).await)
-        }
-        false => None,
+    let answer = if query::is_own(&headers) {
+        let request = ModelFactorsRequest { model: name.clone(), versions: versions.clone() };
+        Some(visit.api.model_factors(request).await)
+    } else {
+        None
     };
     Ok(layout::page(&visit.view, &name, false, &show(&name, &versions, answer.as_ref(), &visit.view)))
 }

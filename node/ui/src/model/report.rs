@@ -43,9 +43,10 @@ pub(super) fn length(view: &PageContext, parameter: &str) -> Result<Option<Durat
         return Ok(None);
     }
     let length = Duration::from_millis(duration::millis(text)?);
-    match (Duration::from_secs(1)..=LENGTH_MAX).contains(&length) {
-        true => Ok(Some(length)),
-        false => Err(format!("'{text}' must be between one second and ten years")),
+    if (Duration::from_secs(1)..=LENGTH_MAX).contains(&length) {
+        Ok(Some(length))
+    } else {
+        Err(format!("'{text}' must be between one second and ten years"))
     }
 }
 

@@ -45,9 +45,10 @@ async fn gather(api: &AdminApi, name: &str) -> Result<RolloutData, Status> {
     let gates = GateHistoryRequest { name: name.to_owned(), stale: api.is_cut_off };
     let told = async {
         let rollout = standing(api, name).await?;
-        let history = match api.is_cut_off {
-            true => Err(Status::unavailable(NO_QUORUM)),
-            false => in_time(history::gather(api, &rollout)).await,
+        let history = if api.is_cut_off {
+            Err(Status::unavailable(NO_QUORUM))
+        } else {
+            in_time(history::gather(api, &rollout)).await
         };
         Ok::<_, Status>((rollout, history))
     };

@@ -279,15 +279,14 @@ fn open(
     let runtime = EngineContext::find_and_load().map_err(ScoringError::setup)?;
     let device = runtime_options.devices.first().copied().unwrap_or(Device::Cpu);
     let (path, unpacked) =
-        match file.is_file() && bundle::is_bundle(&file).map_err(|error| wrong(error.to_string()))? {
-            false => (file, downloaded),
-            true => {
-                let folder = tempfile::tempdir().map_err(|error| wrong(error.to_string()))?;
-                let model = folder.path().join("model");
-                std::fs::create_dir(&model).map_err(|error| wrong(error.to_string()))?;
-                bundle::unpack(&file, &model).map_err(|error| wrong(error.to_string()))?;
-                (model, Some(folder))
-            }
+        if file.is_file() && bundle::is_bundle(&file).map_err(|error| wrong(error.to_string()))? {
+            let folder = tempfile::tempdir().map_err(|error| wrong(error.to_string()))?;
+            let model = folder.path().join("model");
+            std::fs::create_dir(&model).map_err(|error| wrong(error.to_string()))?;
+            bundle::unpack(&file, &model).map_err(|error| wrong(error.to_string()))?;
+            (model, Some(folder))
+        } else {
+            (file, downloaded)
         };
     let kind = ModelKind::running(&path, runtime_options.registered.as_deref(), true)
         .map_err(|error| wrong(error.to_string()))?;
@@ -367,9 +366,10 @@ impl RowModel for LocalScorer {
 
     fn run(&self, inputs: Vec<Tensor>) -> Result<Vec<Tensor>, RunFailure> {
         let is_plain = self.other_form.is_none() && self.parameters.is_empty();
-        match is_plain && inputs.iter().all(|tensor| self.takes_as_it_is(tensor)) {
-            true => self.tensors(self.model.infer_rows(inputs.into_iter().map(table_input).collect())),
-            false => self.run_request(inputs, self.parameters.clone()),
+        if is_plain && inputs.iter().all(|tensor| self.takes_as_it_is(tensor)) {
+            self.tensors(self.model.infer_rows(inputs.into_iter().map(table_input).collect()))
+        } else {
+            self.run_request(inputs, self.parameters.clone())
         }
     }
 

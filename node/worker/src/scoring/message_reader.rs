@@ -161,10 +161,7 @@ impl MessageTable {
             feed.sources.iter().map(append).sum::<Option<usize>>() == element_count(&column.axes)
         });
         for Column { raw, ends, .. } in &mut self.columns {
-            match fits {
-                true => ends.push(raw.len()),
-                false => raw.truncate(ends.last().copied().unwrap_or_default()),
-            }
+            if fits { ends.push(raw.len()) } else { raw.truncate(ends.last().copied().unwrap_or_default()) }
         }
         fits.then(|| {
             let (text, ends) = &mut self.kept;

@@ -215,9 +215,10 @@ pub(super) async fn answer_rows(
     mut take: impl FnMut(RowAnswers),
 ) -> Result<(), CallError> {
     until_answered(keys.len(), Retries::new(), async |open: &[usize]| {
-        let request = match open.len() == keys.len() {
-            true => Some(request.clone()),
-            false => RequestRows::new(request.clone(), keys.len()).map(|rows| rows.take(open)),
+        let request = if open.len() == keys.len() {
+            Some(request.clone())
+        } else {
+            RequestRows::new(request.clone(), keys.len()).map(|rows| rows.take(open))
         };
         let call = InferRowsRequest { request, keys: open.iter().map(|at| keys[*at].clone()).collect() };
         // A node leaves out the rows beyond the rate limit of a token.

@@ -269,15 +269,14 @@ impl StreamScorer {
         message: &Incoming<'_>,
     ) -> Result<Option<(ModelInferRequest, Form)>, String> {
         let body = || Bytes::copy_from_slice(message.value);
-        let (decoded, form) = match message.is_decoded {
-            _ if self.values == Values::Tensors => (decode_raw(body(), self.model.tensors()), Form::Tensors),
-            true => {
-                return Ok(reader.read(message.value, None)?.map(|(request, _)| (request, Form::Decoded)));
-            }
-            false if is_of_protocol(message.value) => (decode(&body(), None), Form::Protocol),
-            false => {
-                return Ok(reader.read(message.value, Some(place))?.map(|(it, kept)| (it, Form::Row(kept))));
-            }
+        let (decoded, form) = if self.values == Values::Tensors {
+            (decode_raw(body(), self.model.tensors()), Form::Tensors)
+        } else if message.is_decoded {
+            return Ok(reader.read(message.value, None)?.map(|(request, _)| (request, Form::Decoded)));
+        } else if is_of_protocol(message.value) {
+            (decode(&body(), None), Form::Protocol)
+        } else {
+            return Ok(reader.read(message.value, Some(place))?.map(|(it, kept)| (it, Form::Row(kept))));
         };
         Ok(Some((decoded.map_err(|error| error.to_string())?.request, form)))
     }

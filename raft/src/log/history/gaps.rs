@@ -114,9 +114,12 @@ impl Gaps {
     }
 
     pub fn remove(&mut self, filled: &Gap) {
-        let rest = |gap: Gap| match gap.class == filled.class && !filled.indexes.is_empty() {
-            true => [gap.clipped(&(0..filled.indexes.start)), gap.clipped(&(filled.indexes.end..u64::MAX))],
-            false => [Some(gap), None],
+        let rest = |gap: Gap| {
+            if gap.class == filled.class && !filled.indexes.is_empty() {
+                [gap.clipped(&(0..filled.indexes.start)), gap.clipped(&(filled.indexes.end..u64::MAX))]
+            } else {
+                [Some(gap), None]
+            }
         };
         self.0 = std::mem::take(&mut self.0).into_iter().flat_map(rest).flatten().collect();
     }

@@ -148,9 +148,10 @@ impl HistoryView {
         let gaps = self.gaps.within(&(start..end));
         let gap = gaps.open().iter().min_by_key(|gap| gap.indexes.start).cloned();
         let readable_end = gap.as_ref().map_or(end, |gap| gap.indexes.start);
-        let records = match start < readable_end {
-            true => self.records(within.start, LogIndex::new(readable_end), limit)?,
-            false => Vec::new(),
+        let records = if start < readable_end {
+            self.records(within.start, LogIndex::new(readable_end), limit)?
+        } else {
+            Vec::new()
         };
         let passed = match (records.last(), gap) {
             (Some(last), _) => start..last.log_index.get() + 1,

@@ -156,12 +156,13 @@ fn no_cluster_among(identity: &Identity, settings: &BootstrapConfig, seen: &[See
         .filter(|seed| seed.node_uuid != identity.node_uuid)
         .map(|seed| seed.dialled.as_str())
         .collect();
-    match others.is_empty() {
-        true => format!("{waited_for}; all are this node itself: name another, or start without --join"),
-        false => format!(
+    if others.is_empty() {
+        format!("{waited_for}; all are this node itself: name another, or start without --join")
+    } else {
+        format!(
             "{waited_for}; {} waits as well: start one node without --join, or all with --bootstrap-expect",
             others.join(", ")
-        ),
+        )
     }
 }
 

@@ -29,10 +29,14 @@ pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult])
     let what = next_in_words(input, stage);
     if waits_for.is_empty() {
         let passed: Vec<_> = gates.iter().filter(|gate| gate.is_enforced()).map(|gate| gate.name()).collect();
-        let why = match passed.is_empty() {
-            true if gates.is_empty() => format!("stage {} is over and has no gates", rollout.stage + 1),
-            true => format!("stage {} is over, and its gates have nothing to look at", rollout.stage + 1),
-            false => format!("stage {} is over and its gates pass: {}", rollout.stage + 1, passed.join(", ")),
+        let why = if passed.is_empty() {
+            if gates.is_empty() {
+                format!("stage {} is over and has no gates", rollout.stage + 1)
+            } else {
+                format!("stage {} is over, and its gates have nothing to look at", rollout.stage + 1)
+            }
+        } else {
+            format!("stage {} is over and its gates pass: {}", rollout.stage + 1, passed.join(", "))
         };
         return go_on(input, &gates, why, what);
     }

@@ -70,9 +70,10 @@ impl DirectPool {
         let (node_id, over) = (peer.node_id, self.open_and_run(core, &peer).await);
         tracing::debug!(peer = %node_id, %over, "requests are forwarded to it the ordinary way for now");
         let Some(ways) = self.cores.get(core) else { return };
-        match peer.load.lost.is_cancelled() {
-            false => ways.lock().insert(node_id, PoolSlot::Closed { until: Instant::now() + REDIAL_PAUSE }),
-            true => ways.lock().remove(&node_id),
+        if peer.load.lost.is_cancelled() {
+            ways.lock().remove(&node_id)
+        } else {
+            ways.lock().insert(node_id, PoolSlot::Closed { until: Instant::now() + REDIAL_PAUSE })
         };
     }
 

@@ -66,9 +66,10 @@ fn drawn_cluster(random: &mut StdRng, has_records: bool) -> TestState {
             cluster.ready(&name, ordinal);
         }
         let newest = format!("v{count}");
-        match count > 1 && random.random() {
-            true => cluster.route(&name, &[("v1", 500_000), (&newest, 500_000)]),
-            false => cluster.route(&name, &[(&newest, 1_000_000)]),
+        if count > 1 && random.random() {
+            cluster.route(&name, &[("v1", 500_000), (&newest, 500_000)])
+        } else {
+            cluster.route(&name, &[(&newest, 1_000_000)])
         }
     }
     cluster

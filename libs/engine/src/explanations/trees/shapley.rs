@@ -91,9 +91,10 @@ impl ShapleyWalk<'_> {
         };
         let split = &self.trees.splits[index];
         let passing = self.passing[index] & rows;
-        let (own, other, together) = match split.passes(self.row) {
-            true => (split.passed, split.failed, passing),
-            false => (split.failed, split.passed, rows & !passing),
+        let (own, other, together) = if split.passes(self.row) {
+            (split.passed, split.failed, passing)
+        } else {
+            (split.failed, split.passed, rows & !passing)
         };
         let apart = rows & !together;
         let player = self.players[split.column];

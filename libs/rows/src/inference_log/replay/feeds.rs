@@ -185,9 +185,12 @@ impl<'a> Feeds<'a> {
                     take(parameters, &UInt32Array::from_iter_values(firsts), None)?,
                 );
             }
-            let feed = |input: &ColumnSpec| match columns.contains_key(input.name.as_str()) {
-                true => InputColumns::Column(input.name.clone()),
-                false => InputColumns::Default,
+            let feed = |input: &ColumnSpec| {
+                if columns.contains_key(input.name.as_str()) {
+                    InputColumns::Column(input.name.clone())
+                } else {
+                    InputColumns::Default
+                }
             };
             let feeds = self.inputs.iter().map(feed).collect();
             let fields =

@@ -120,9 +120,10 @@ pub(crate) async fn replay(
 ) -> Result<Skipped, RowsError> {
     let (feeds, is_whole, mut skipped) =
         (Feeds::of(log, replayed)?, replayed.needs_whole_requests(), Skipped::default());
-    let requests = match is_whole {
-        true => requests::whole(groups, chosen, &mut skipped).await?,
-        false => requests::each_alone(chosen),
+    let requests = if is_whole {
+        requests::whole(groups, chosen, &mut skipped).await?
+    } else {
+        requests::each_alone(chosen)
     };
     let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
     let mut windows = Windows::new(groups, &feeds.fields, &requests);

@@ -80,9 +80,10 @@ impl ModelClasses {
         let all = sorted(self.known.iter().chain(labels));
         // The labels 1 and 2 may as well be two of the classes 1 to 3.
         let has_both_ends = [0, count - 1].iter().all(|end| labels.contains(&end.to_string()));
-        let is_numbered = match self.known.is_empty() {
-            true => has_both_ends && are_indexes(labels, count),
-            false => are_indexes(&self.known, count),
+        let is_numbered = if self.known.is_empty() {
+            has_both_ends && are_indexes(labels, count)
+        } else {
+            are_indexes(&self.known, count)
         };
         // Without predicted classes nothing confirms the order of names.
         let guesses = [is_numbered.then(|| indexes(count)), (!self.known.is_empty()).then_some(all)];

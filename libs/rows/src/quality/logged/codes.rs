@@ -30,9 +30,10 @@ impl Codes {
             }
         }
         let dictionary = DataType::Dictionary(Box::new(DataType::Int32), Box::new(DataType::Utf8));
-        let coded = match *values.data_type() == dictionary {
-            true => ArrayRef::clone(values),
-            false => cast(&cast(values, &DataType::Utf8)?, &dictionary)?,
+        let coded = if *values.data_type() == dictionary {
+            ArrayRef::clone(values)
+        } else {
+            cast(&cast(values, &DataType::Utf8)?, &dictionary)?
         };
         let coded = coded.as_dictionary::<Int32Type>();
         Ok(Self { rows: coded.keys().clone(), texts: coded.values().as_string::<i32>().clone() })

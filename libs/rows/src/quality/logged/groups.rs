@@ -250,9 +250,10 @@ impl Version {
             let units = Units::of(rows.clone().map(|row| row.unit));
             let sample = reader.sample(reading, &self.rows.predictions, rows);
             group.measured_rows = count as u64;
-            match is_whole {
-                true => (group.metrics, group.classes) = sample.metrics_with_classes(&units),
-                false => group.metrics = sample.metrics(&units),
+            if is_whole {
+                (group.metrics, group.classes) = sample.metrics_with_classes(&units)
+            } else {
+                group.metrics = sample.metrics(&units)
             }
             group.metrics.extend(self.custom.measure(&indexes, &sample, &units));
             if let (LabelledSample::Classes(sample), true) = (&sample, is_whole) {

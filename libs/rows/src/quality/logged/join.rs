@@ -404,9 +404,10 @@ impl Join<'_> {
         let (labels, mut keys) = (self.labels, None);
         for (field, types) in labels.key_fields.iter().zip(key) {
             // Prediction ids and request ids are never hashed.
-            let of_field = match labels.rules.is_per_request {
-                true => field.plain(types, times.len()),
-                false => field.logged(types, times.len(), self.hash),
+            let of_field = if labels.rules.is_per_request {
+                field.plain(types, times.len())
+            } else {
+                field.logged(types, times.len(), self.hash)
             };
             keys = Some(combined(keys, of_field?));
         }

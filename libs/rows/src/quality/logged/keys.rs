@@ -133,9 +133,10 @@ pub(super) fn for_each_key(
                         keys.data_type()
                     )));
                 }
-                match number.fract() == 0.0 {
-                    true => take(row, JoinKey::Whole(number as i64), None),
-                    false => take(row, JoinKey::Text(number.to_string().as_bytes()), None),
+                if number.fract() == 0.0 {
+                    take(row, JoinKey::Whole(number as i64), None)
+                } else {
+                    take(row, JoinKey::Text(number.to_string().as_bytes()), None)
                 }
             }
         }

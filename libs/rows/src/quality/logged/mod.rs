@@ -139,9 +139,8 @@ impl QualityMeasurement<'_> {
         };
         let missing = query.missing.as_ref().and_then(|missing| labels.intern(missing));
         let groups = log.row_groups(query.from_us..query.until_us.max(query.now_us)).await?;
-        let bins = |(field, name): (&LogField, &String)| match query.categorical.contains(name) {
-            true => Ok(None),
-            false => Bins::of_field(field, log, &groups),
+        let bins = |(field, name): (&LogField, &String)| {
+            if query.categorical.contains(name) { Ok(None) } else { Bins::of_field(field, log, &groups) }
         };
         let bins = segments.iter().zip(&query.segments).map(bins).collect::<Result<_, _>>()?;
         let superseded = Box::pin(Superseded::in_log(log, query.from_us)).await?;
@@ -216,10 +215,10 @@ impl QualityMeasurement<'_> {
     fn likely_task(&self, outputs: &ChosenOutputs, joined: &JoinedRows) -> Task {
         let classes = joined.classes.texts().count();
         let is_classifier = classes > 0 || outputs.names().any(self.names.is_probability);
-        match self.query.task.map_or(is_classifier, |task| task != Task::Regression) {
-            true if classes > 2 => Task::Multiclass,
-            true => Task::Binary,
-            false => Task::Regression,
+        if self.query.task.map_or(is_classifier, |task| task != Task::Regression) {
+            if classes > 2 { Task::Multiclass } else { Task::Binary }
+        } else {
+            Task::Regression
         }
     }
 }

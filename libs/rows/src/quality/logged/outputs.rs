@@ -65,9 +65,12 @@ impl ChosenOutputs {
             chosen.column = number.map(|number| number - 1);
         } else {
             let is_regression = query.task == Some(Task::Regression);
-            let is_number = |name: &str, data_type: &DataType| match is_regression {
-                true => element(data_type).is_numeric(),
-                false => element(data_type).is_floating() && !(names.is_label)(name),
+            let is_number = |name: &str, data_type: &DataType| {
+                if is_regression {
+                    element(data_type).is_numeric()
+                } else {
+                    element(data_type).is_floating() && !(names.is_label)(name)
+                }
             };
             chosen.scores = having(&is_number);
             let rank = |name: &String| {
@@ -199,9 +202,10 @@ impl Predictions {
             self.scores.resize(self.classes.len() * self.width, f64::NAN);
         }
         self.classes.push(class);
-        match scores.len() == self.width {
-            true => self.scores.extend_from_slice(scores),
-            false => self.scores.resize(self.classes.len() * self.width, f64::NAN),
+        if scores.len() == self.width {
+            self.scores.extend_from_slice(scores)
+        } else {
+            self.scores.resize(self.classes.len() * self.width, f64::NAN)
         }
         self.classes.len() as u32 - 1
     }

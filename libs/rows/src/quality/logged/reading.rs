@@ -313,9 +313,10 @@ impl<'a> QueryReader<'a> {
             range,
             column,
         };
-        let mut reading = match has_many && column.is_none() && query.positive.is_none() {
-            true => self.multiclass(&version)?,
-            false => self.binary(&version)?,
+        let mut reading = if has_many && column.is_none() && query.positive.is_none() {
+            self.multiclass(&version)?
+        } else {
+            self.binary(&version)?
         };
         if let Some((other, _)) = overruling {
             reading.notes.push(format!(

@@ -40,10 +40,8 @@ pub(in crate::source) struct CsvBlocks {
 impl CsvBlocks {
     pub(in crate::source) fn new(source: ByteSource, dialect: &CsvDialect) -> Self {
         let (delimiter, style) = (dialect.delimiter, dialect.style);
-        let source: ByteSource = match style.is_plain() {
-            true => source,
-            false => Box::new(Rewritten::new(source, delimiter, style)),
-        };
+        let source: ByteSource =
+            if style.is_plain() { source } else { Box::new(Rewritten::new(source, delimiter, style)) };
         let has_quotes = style.has_quotes;
         Self { source, delimiter, has_quotes, rest: Vec::new(), line: 1, is_first: true }
     }

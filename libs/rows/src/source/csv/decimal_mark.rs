@@ -69,11 +69,15 @@ impl MarkEvidence {
         }
         let written = self.ambiguous.as_ref().map(|value| if value.contains('.') { Point } else { Comma });
         let is_plain_csv = matches!((delimiter, written), (Some(b','), _) | (None, Some(Point)));
-        let assumed = match file_marks.is_empty() {
-            false => only(file_marks),
-            true if is_plain_csv => Some(Point),
-            // Files use semicolons between values when the numbers contain commas.
-            true => (delimiter == Some(b';') && written == Some(Comma)).then_some(Comma),
+        let assumed = if file_marks.is_empty() {
+            if is_plain_csv {
+                Some(Point)
+            } else {
+                // Files use semicolons between values when the numbers contain commas.
+                (delimiter == Some(b';') && written == Some(Comma)).then_some(Comma)
+            }
+        } else {
+            only(file_marks)
         };
         let is_doubtful =
             assumed == written && self.has_bare_numbers && !(is_plain_csv && assumed == Some(Point));

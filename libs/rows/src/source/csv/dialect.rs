@@ -187,9 +187,10 @@ fn odd_value<'a>(values: impl Iterator<Item = &'a str>, format: NumberFormat) ->
         if is_name_in_digits(value) {
             return None;
         }
-        match format.for_parsing(value).trim().parse::<f64>().is_ok() {
-            true => has_numbers = true,
-            false => odd = odd.or(Some(value)),
+        if format.for_parsing(value).trim().parse::<f64>().is_ok() {
+            has_numbers = true
+        } else {
+            odd = odd.or(Some(value))
         }
     }
     match odd {

@@ -171,10 +171,12 @@ pub(super) fn classify(line: &[String], rows: &[&Record]) -> LineKind {
         let mut own = cells.iter().filter(|cell| cell.number.is_some());
         let is_measurement =
             own.any(|cell| (!is_whole(cell.text) && !cell.is_outlier()) || cell.is_above_years());
-        match has_words {
-            true if values == 0 => LineKind::Words,
-            true if rows.len() < ROWS_MIN || !is_measurement => LineKind::Unclear,
-            _ => LineKind::Values,
+        if has_words && values == 0 {
+            LineKind::Words
+        } else if has_words && (rows.len() < ROWS_MIN || !is_measurement) {
+            LineKind::Unclear
+        } else {
+            LineKind::Values
         }
     })
 }

@@ -59,9 +59,10 @@ impl CsvLayout {
 }
 
 pub(super) fn records(lines: &str, delimiter: u8, style: Style) -> impl Iterator<Item = Record> {
-    let lines: Box<dyn Read + '_> = match style.is_plain() {
-        true => Box::new(lines.as_bytes()),
-        false => Box::new(Rewritten::new(lines.as_bytes(), delimiter, style)),
+    let lines: Box<dyn Read + '_> = if style.is_plain() {
+        Box::new(lines.as_bytes())
+    } else {
+        Box::new(Rewritten::new(lines.as_bytes(), delimiter, style))
     };
     let reader = ReaderBuilder::new()
         .delimiter(delimiter)

@@ -46,9 +46,10 @@ pub(super) fn follow(text: &[u8], delimiter: u8, mut line: u64) -> Result<End, u
             State::InQuotes { line, has_crossed } => {
                 let end = memchr(b'"', &text[begin..]).map_or(text.len(), |place| begin + place);
                 let has_crossed = has_crossed || memchr2(delimiter, b'\n', &text[begin..end]).is_some();
-                state = match end < text.len() {
-                    true => State::AtQuote { line, has_crossed },
-                    false => State::InQuotes { line, has_crossed },
+                state = if end < text.len() {
+                    State::AtQuote { line, has_crossed }
+                } else {
+                    State::InQuotes { line, has_crossed }
                 };
                 begin = end + 1;
             }

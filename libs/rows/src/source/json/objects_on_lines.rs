@@ -11,14 +11,15 @@ const CHUNK_BYTES: u64 = 64 << 10;
 /// Returns other sources unchanged.
 pub(in crate::source) fn on_lines(source: ByteSource) -> io::Result<ByteSource> {
     let (head, source) = peek(source, HEAD_BYTES)?;
-    Ok(match is_list_of_objects(&head) || is_object_over_lines(&head) {
-        true => Box::new(ObjectLines {
+    Ok(if is_list_of_objects(&head) || is_object_over_lines(&head) {
+        Box::new(ObjectLines {
             source,
             arranged: Cursor::default(),
             state: State::default(),
             list: if head.trim_ascii_start().starts_with(b"[") { List::Ahead } else { List::Closed },
-        }),
-        false => source,
+        })
+    } else {
+        source
     })
 }
 

@@ -161,9 +161,10 @@ impl<'a> NdjsonReader<'a> {
         numbers: Vec<i64>,
         lines: impl Iterator<Item = &'l [u8]>,
     ) -> RawRows {
-        let fed = match self.absent_cells.is_empty() {
-            true => Vec::new(),
-            false => absent_keys::filled(&self.absent_cells, batch.columns(), &Vec::from_iter(lines)),
+        let fed = if self.absent_cells.is_empty() {
+            Vec::new()
+        } else {
+            absent_keys::filled(&self.absent_cells, batch.columns(), &Vec::from_iter(lines))
         };
         RawRows { columns: batch.columns().to_vec(), fed, numbers }
     }
@@ -209,9 +210,10 @@ impl<'a> NdjsonReader<'a> {
             .build_decoder()?;
         decoder.decode(lines)?;
         let batch = decoder.flush()?.unwrap_or_else(|| RecordBatch::new_empty(Arc::clone(&self.schema)));
-        match batch.num_rows() == count {
-            true => Ok(batch),
-            false => Err(ArrowError::JsonError("there is not one object on the line".to_owned())),
+        if batch.num_rows() == count {
+            Ok(batch)
+        } else {
+            Err(ArrowError::JsonError("there is not one object on the line".to_owned()))
         }
     }
 }
@@ -228,15 +230,14 @@ impl RowReader for NdjsonReader<'_> {
             while numbers.len() < rows_max && lines.len() < LINES_BYTES_MAX && !is_over {
                 let begin = lines.len();
                 is_over = !self.read_line(&mut lines)?;
-                match lines[begin..].trim_ascii().is_empty() {
-                    true => lines.truncate(begin),
-                    false => {
-                        if let Some(observer) = &mut self.observer {
-                            observer(&lines[begin..]);
-                        }
-                        ends.push(lines.len());
-                        numbers.push(self.line.cast_signed());
+                if lines[begin..].trim_ascii().is_empty() {
+                    lines.truncate(begin)
+                } else {
+                    if let Some(observer) = &mut self.observer {
+                        observer(&lines[begin..]);
                     }
+                    ends.push(lines.len());
+                    numbers.push(self.line.cast_signed());
                 }
             }
             if numbers.is_empty() {

@@ -173,9 +173,10 @@ impl Style {
     fn line(&self, cells: &[(String, bool)], ends_with_delimiter: bool) -> String {
         let quoted = |(cell, is_text): &(String, bool)| {
             let is_needed = cell.contains([self.delimiter, '"', '\n']);
-            match is_needed || self.quoting == Quoting::All || (self.quoting == Quoting::Texts && *is_text) {
-                true => format!("\"{}\"", cell.replace('"', "\"\"")),
-                false => cell.clone(),
+            if is_needed || self.quoting == Quoting::All || (self.quoting == Quoting::Texts && *is_text) {
+                format!("\"{}\"", cell.replace('"', "\"\""))
+            } else {
+                cell.clone()
             }
         };
         let cells: Vec<String> =
@@ -269,9 +270,12 @@ impl Case {
         let (width, rows) = (1 + random.below(6), random.pick(&[2, 3, 5, 12, 40]));
         // One column always has a number in each row.
         let complete = random.below(width);
-        let column = |place| match place != complete && random.below(3) == 0 {
-            true => Column::texts(random, rows),
-            false => Column::numbers(random, rows, &style, place != complete),
+        let column = |place| {
+            if place != complete && random.below(3) == 0 {
+                Column::texts(random, rows)
+            } else {
+                Column::numbers(random, rows, &style, place != complete)
+            }
         };
         let columns: Vec<Column> = (0..width).map(column).collect();
         let first_name = random.below(NAMES.len());

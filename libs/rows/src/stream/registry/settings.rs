@@ -107,9 +107,10 @@ pub(in crate::stream) fn is_of_registry(name: &str) -> bool {
 
 /// Refuses a registry property that Starling does not have. The text of the error follows the name.
 pub(in crate::stream) fn check_name(name: &str) -> Result<(), String> {
-    match KNOWN.contains(&name) || SHORT.contains(&name.strip_prefix(PREFIX).unwrap_or(name)) {
-        true => Ok(()),
-        false => Err(format!("is not known; there are {} and {}", KNOWN.join(", "), SHORT.join(", "))),
+    if KNOWN.contains(&name) || SHORT.contains(&name.strip_prefix(PREFIX).unwrap_or(name)) {
+        Ok(())
+    } else {
+        Err(format!("is not known; there are {} and {}", KNOWN.join(", "), SHORT.join(", ")))
     }
 }
 
@@ -193,9 +194,10 @@ fn address(url: &str) -> Result<Url, RowsError> {
     let parsed = Url::parse(url).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
     let parsed = parsed.ok_or_else(|| refused(URL, "must begin with http:// or https://"))?;
     // Such a password would be taken for the path, which errors show.
-    match parsed[url::Position::BeforePath..].contains('@') {
-        true => Err(refused(URL, &format!("has a password with /, ? or # in it; put the login in {LOGIN}"))),
-        false => Ok(parsed),
+    if parsed[url::Position::BeforePath..].contains('@') {
+        Err(refused(URL, &format!("has a password with /, ? or # in it; put the login in {LOGIN}")))
+    } else {
+        Ok(parsed)
     }
 }
 

@@ -142,9 +142,10 @@ impl Neighbours {
                 has_weights &= self.push_mean(&mut candidates.0, scores);
             }),
         }?;
-        match has_weights {
-            true => Ok(()),
-            false => Err(Refusal { column: features.largest_column(chunk), kind: RefusalKind::Infinite }),
+        if has_weights {
+            Ok(())
+        } else {
+            Err(Refusal { column: features.largest_column(chunk), kind: RefusalKind::Infinite })
         }
     }
 

@@ -201,11 +201,13 @@ async fn options_of(
     let file = file.map_err(|error| unreadable(error.to_string()))?;
     let is_from_source =
         live.origin.as_ref().is_some_and(|origin| identity::is_unmodified(origin.fingerprint()));
-    let read =
-        tokio::task::spawn_blocking(move || match bundle::is_bundle(&file).map_err(io::Error::other)? {
-            true => LiveOptions::read(&file, is_from_source),
-            false => Ok(None),
-        });
+    let read = tokio::task::spawn_blocking(move || {
+        if bundle::is_bundle(&file).map_err(io::Error::other)? {
+            LiveOptions::read(&file, is_from_source)
+        } else {
+            Ok(None)
+        }
+    });
     read.await.map_err(io::Error::other).flatten().map_err(|error| unreadable(error.to_string()))
 }
 

@@ -33,9 +33,10 @@ pub(super) async fn compare(
 ) -> Result<DriftResponse, Status> {
     let running = node.running()?;
     // The inference log can be read without a quorum too.
-    let state = match running.consensus.status().has_quorum {
-        true => lists::state(running, false, read_timeout).await?.state,
-        false => running.consensus.applied().state,
+    let state = if running.consensus.status().has_quorum {
+        lists::state(running, false, read_timeout).await?.state
+    } else {
+        running.consensus.applied().state
     };
     named(&state, &request.model)?;
     let length = |millis: u64| Duration::from_millis(millis).min(PERIOD_MAX);

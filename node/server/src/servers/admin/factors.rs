@@ -80,13 +80,10 @@ pub(super) async fn of_model(
     if request.versions.len() > VERSIONS_MAX {
         return Err(Status::invalid_argument(format!("versions: {VERSIONS_MAX} can be compared at most")));
     }
-    let versions: Vec<Arc<Version>> = match request.versions.is_empty() {
-        true => vec![version_of(&state, model, "")?],
-        false => request
-            .versions
-            .iter()
-            .map(|wanted| version_of(&state, model, wanted))
-            .collect::<Result<_, _>>()?,
+    let versions: Vec<Arc<Version>> = if request.versions.is_empty() {
+        vec![version_of(&state, model, "")?]
+    } else {
+        request.versions.iter().map(|wanted| version_of(&state, model, wanted)).collect::<Result<_, _>>()?
     };
     let mut compared = Vec::with_capacity(versions.len());
     for version in versions {

@@ -181,12 +181,11 @@ async fn keep_size(
     // With `SetMemory`, nodes may refuse a version for its size. That must not begin because a push was repeated.
     let is_binding =
         pushed.changed && running.consensus.applied().state.cluster.feature_level >= MEMORY_RANKS_SINCE;
-    let command = Command::Model(match is_binding {
-        true => {
-            let (process_bytes, shared_bytes) = (process_bytes.unwrap_or(0), native_bytes.unwrap_or(0));
-            ModelCommand::SetMemory { model, ordinal, process_bytes, shared_bytes }
-        }
-        false => ModelCommand::SetSize { model, ordinal, process_bytes: process_bytes? },
+    let command = Command::Model(if is_binding {
+        let (process_bytes, shared_bytes) = (process_bytes.unwrap_or(0), native_bytes.unwrap_or(0));
+        ModelCommand::SetMemory { model, ordinal, process_bytes, shared_bytes }
+    } else {
+        ModelCommand::SetSize { model, ordinal, process_bytes: process_bytes? }
     });
     let request_id = RequestId::new(Uuid::now_v7());
     match running.consensus.propose(&caller.principal, request_id, command, caller.timeout).await.err()? {

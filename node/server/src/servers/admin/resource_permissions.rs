@@ -48,11 +48,12 @@ pub(super) fn check(
         return Ok(());
     }
     let known = state.resources.get(key).map(|known| &*known.document);
-    match known.into_iter().chain(document).all(|document| is_silence_for(document, &caller.models)) {
-        true => Ok(()),
-        false => Err(Status::permission_denied(
+    if known.into_iter().chain(document).all(|document| is_silence_for(document, &caller.models)) {
+        Ok(())
+    } else {
+        Err(Status::permission_denied(
             "this silence is not only for models that you may ask about; name one of them in `only`",
-        )),
+        ))
     }
 }
 

@@ -60,10 +60,7 @@ pub(super) async fn record(
     };
     limits::check_head(&headers, BODY_MAX)?;
     let body = limits::read(body, BODY_MAX, ReadLimits::of(&node, &node.running()?.inference)).await?;
-    let sent = match has_lines(&headers) {
-        true => Sent::Many(of_lines(&body)?),
-        false => of_document(&body)?,
-    };
+    let sent = if has_lines(&headers) { Sent::Many(of_lines(&body)?) } else { of_document(&body)? };
     let timeout = node.settings.admin_timeout;
     match sent {
         Sent::One(item) => {

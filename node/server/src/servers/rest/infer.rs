@@ -202,13 +202,12 @@ pub(super) async fn run_inference(
         return Ok(relayed(*reply, answer_headers));
     }
     let is_plain_text = form.is_plain_text(&answer);
-    let encoded = match form.json_contents(&answer) > JSON_BYTES_MAX {
-        false => form.encode(&answer, &decided),
-        true => {
-            let decided = decided.to_vec();
-            let encoded = node.large_messages.work(move || form.encode(&answer, &decided)).await;
-            encoded.unwrap_or_else(|error| Err(error.to_string()))
-        }
+    let encoded = if form.json_contents(&answer) > JSON_BYTES_MAX {
+        let decided = decided.to_vec();
+        let encoded = node.large_messages.work(move || form.encode(&answer, &decided)).await;
+        encoded.unwrap_or_else(|error| Err(error.to_string()))
+    } else {
+        form.encode(&answer, &decided)
     };
     let encoded = encoded.map_err(InferError::InvalidArgument);
     drop(copies);

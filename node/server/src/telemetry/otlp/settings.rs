@@ -339,9 +339,10 @@ fn address(text: &str) -> Option<Url> {
 /// Also accepts gRPC's own forms, `HOST:PORT` and `dns:///HOST:PORT`. A scheme wins over `is_insecure`.
 fn grpc_address(text: &str, is_insecure: bool) -> Option<Url> {
     let host_and_port = text.strip_prefix("dns:///").or_else(|| text.strip_prefix("dns:")).unwrap_or(text);
-    match host_and_port.contains("://") || host_and_port.starts_with("unix:") {
-        true => address(text),
-        false => address(&format!("{}://{host_and_port}", if is_insecure { "http" } else { "https" })),
+    if host_and_port.contains("://") || host_and_port.starts_with("unix:") {
+        address(text)
+    } else {
+        address(&format!("{}://{host_and_port}", if is_insecure { "http" } else { "https" }))
     }
 }
 

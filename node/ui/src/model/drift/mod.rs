@@ -102,9 +102,10 @@ impl<'a> Question<'a> {
 
     /// The command that prints the same.
     fn command(&self) -> String {
-        let against = match self.uses_reference {
-            true => format!("--version {}", self.version),
-            false => format!("--against {}", flag_value(2 * self.last)),
+        let against = if self.uses_reference {
+            format!("--version {}", self.version)
+        } else {
+            format!("--against {}", flag_value(2 * self.last))
         };
         let periods = report::period_flags(self.until, self.every, self.zone);
         format!("starling drift {} {against} --last {} {periods}", self.model, flag_value(self.last))
@@ -297,14 +298,13 @@ pub(crate) async fn page(visit: PageRequest, Path(name): Path<String>, headers: 
     let model = model?;
     let question = Question::of(&model, &stored?, view);
     // A link from another site reads nothing by itself.
-    let found = match question.problem.is_none() && query::is_own(&headers) {
-        true => {
-            let (request, caller) = (question.request(), api.clone());
-            let key = format!("{request:?} {:?}", question.references);
-            api.leader.drifts.renew_on_reload(&key, &headers);
-            api.leader.drifts.progress(key, async move { caller.drift(request).await }).await
-        }
-        false => CallProgress::NotStarted,
+    let found = if question.problem.is_none() && query::is_own(&headers) {
+        let (request, caller) = (question.request(), api.clone());
+        let key = format!("{request:?} {:?}", question.references);
+        api.leader.drifts.renew_on_reload(&key, &headers);
+        api.leader.drifts.progress(key, async move { caller.drift(request).await }).await
+    } else {
+        CallProgress::NotStarted
     };
     Ok(layout::page(view, &format!("Drift of {name}"), false, &show(&question, is_recorded, &found, view)))
 }

@@ -169,9 +169,10 @@ pub(super) fn give_default(field: &mut Value) -> Recoding {
     let mut nullable = vec![json!("null")];
     let recoding = match &field["type"] {
         Value::Array(branches) => {
-            let new_index = |branch: &Value| match is_null(branch) {
-                true => 0,
-                false => {
+            let new_index = |branch: &Value| {
+                if is_null(branch) {
+                    0
+                } else {
                     nullable.push(branch.clone());
                     nullable.len() as i64 - 1
                 }

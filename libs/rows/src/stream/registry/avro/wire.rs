@@ -132,9 +132,10 @@ impl Types {
             (Type::Record(_, fields), Some((first, rest))) => {
                 let mut row = None;
                 for (name, inner) in fields {
-                    match name == first {
-                        true => row = Some(self.split(*inner, rest, input)?),
-                        false => self.skip(*inner, input, false, 0).ok_or_else(mismatch)?,
+                    if name == first {
+                        row = Some(self.split(*inner, rest, input)?)
+                    } else {
+                        self.skip(*inner, input, false, 0).ok_or_else(mismatch)?
                     }
                 }
                 row.ok_or_else(|| format!("there is no '{}' in it", path.join(".")))

@@ -57,9 +57,10 @@ impl JsonSchema {
             validated.map_err(|why| format!("it does not fit its JSON Schema: {why}"))?;
         }
         let message = if is_json { Cow::Borrowed(value) } else { Cow::Owned(as_json(value)) };
-        let row = match self.selection.path.is_empty() {
-            true => Some(&*message),
-            false => messages::row(&message, &self.selection.path.join("."))?,
+        let row = if self.selection.path.is_empty() {
+            Some(&*message)
+        } else {
+            messages::row(&message, &self.selection.path.join("."))?
         };
         let Some(row) = row else { return Ok(None) };
         let fields: BTreeMap<String, &RawValue> =

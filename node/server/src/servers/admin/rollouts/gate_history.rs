@@ -23,10 +23,7 @@ pub(super) async fn history(
     let rollout = state.rollouts.get(&request.name).ok_or_else(|| unknown(&request.name))?;
     models.check(rollout.spec.model.as_str())?;
     let seen = running.rollouts.gate_store();
-    let copied = match request.stale {
-        true => Ok(()),
-        false => seen.copy(rollout.started_at.get()).await,
-    };
+    let copied = if request.stale { Ok(()) } else { seen.copy(rollout.started_at.get()).await };
     let labels = VersionLabels::of(&state, rollout);
     let series = |GateSeries { asked, version, points }: GateSeries| {
         let (gate, guardrail) = match &asked {

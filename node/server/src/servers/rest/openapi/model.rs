@@ -33,11 +33,12 @@ pub(super) fn document(
     let mut paths = Map::new();
     let takes_files = schema.fields.iter().any(|field| example.is_binary(field));
     // One form for each model keeps the methods of generated clients typed.
-    let (summary, plain_request, plain_response, row) =
-        match schema.fields.iter().any(|field| field.is_item_id) {
-            true => ("Rank candidates", "Candidates", "BestItems", row.map(|row| json!([row]))),
-            false => ("Predict from one row", "Row", "Prediction", row),
-        };
+    let (summary, plain_request, plain_response, row) = if schema.fields.iter().any(|field| field.is_item_id)
+    {
+        ("Rank candidates", "Candidates", "BestItems", row.map(|row| json!([row])))
+    } else {
+        ("Predict from one row", "Row", "Prediction", row)
+    };
     for (api, action, request, response, example) in [
         ("v1", ":predict", plain_request, plain_response, row),
         ("v1", "/invocations", "Records", "Predictions", records),

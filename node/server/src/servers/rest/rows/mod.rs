@@ -85,9 +85,10 @@ where
     let upload = if dialect == Dialect::Predict { Upload::of(&head.headers, &body) } else { None };
     let read = match upload {
         Some(upload) => Box::pin(upload.read(body.clone(), &schema)).await?,
-        None => match schema.has_service {
-            true => json_rows::read_for_service(&body, beside_body(head), &schema, dialect),
-            false => json_rows::read(&body, &schema, dialect),
+        None => if schema.has_service {
+            json_rows::read_for_service(&body, beside_body(head), &schema, dialect)
+        } else {
+            json_rows::read(&body, &schema, dialect)
         }
         .map_err(|problem| refusal(problem.into(), &head.headers, &body))?,
     };

@@ -160,9 +160,10 @@ impl ResponseFormat for EmbeddingsForm {
             }
             // Writing to a string cannot fail.
             let _ = write!(json, r#"{{"object":"embedding","index":{index},"embedding":"#);
-            let vector = match dimensions < width {
-                true => Cow::Owned(shortened(vector, dimensions)),
-                false => Cow::Borrowed(vector),
+            let vector = if dimensions < width {
+                Cow::Owned(shortened(vector, dimensions))
+            } else {
+                Cow::Borrowed(vector)
             };
             match self.encoding {
                 Encoding::Float => {

@@ -111,10 +111,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for Texts<'a> {
                     }
                     texts.push(text);
                 }
-                match texts.is_empty() {
-                    true => Err(A::Error::custom("a list has no texts")),
-                    false => Ok(Texts(texts)),
-                }
+                if texts.is_empty() { Err(A::Error::custom("a list has no texts")) } else { Ok(Texts(texts)) }
             }
         }
 
