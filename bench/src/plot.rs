@@ -172,13 +172,15 @@ impl Axis {
 
     /// Axis with whole powers of ten, which contains all values above zero.
     fn logarithmic(values: impl Iterator<Item = f64>) -> Self {
-        let (mut lowest, mut highest) = (f64::INFINITY, 0.0_f64);
+        let mut lowest = f64::INFINITY;
+        let mut highest = 0.0_f64;
         for value in values.filter(|value| *value > 0.0) {
             lowest = lowest.min(value);
             highest = highest.max(value);
         }
         if lowest > highest {
-            (lowest, highest) = (1.0, 10.0);
+            lowest = 1.0;
+            highest = 10.0;
         }
         let from = lowest.log10().floor() as i32;
         let to = (highest.log10().ceil() as i32).max(from + 1);
@@ -211,7 +213,8 @@ fn draw(svg: &mut String, panel: &Panel<'_>, top: f64) {
     } else {
         Axis::linear(all().map(|point| point.1))
     };
-    let (right, bottom) = (WIDTH - RIGHT, top + PANEL_HEIGHT - BOTTOM);
+    let right = WIDTH - RIGHT;
+    let bottom = top + PANEL_HEIGHT - BOTTOM;
     let upper = top + 24.0;
     let x_of = |value: f64| LEFT + x_axis.place(value) * (right - LEFT);
     let y_of = |value: f64| bottom - y_axis.place(value) * (bottom - upper);
@@ -331,7 +334,8 @@ mod tests {
         let mut sum = Recorder::new(second);
         sum.fill_up_to(come.len());
         for (slice, (answers, failures)) in sum.slices.iter_mut().zip(come) {
-            (slice.answers_come, slice.failures_come) = (*answers, *failures);
+            slice.answers_come = *answers;
+            slice.failures_come = *failures;
         }
         sum.answered_in_window = come.iter().map(|(answers, _)| answers).sum();
         sum.latencies.saturating_record(latency_us * 1_000);
@@ -344,7 +348,8 @@ mod tests {
 
     #[test]
     fn answers_stand_where_they_came_and_failures_beside_them() {
-        let (stalls, steady) = (measured(&[(10, 0), (0, 3), (20, 0)], 100), measured(&[(5, 0)], 100));
+        let stalls = measured(&[(10, 0), (0, 3), (20, 0)], 100);
+        let steady = measured(&[(5, 0)], 100);
         let labelled = [Labelled { label: "a", outcome: &stalls }, Labelled { label: "b", outcome: &steady }];
         let panel = rate_over_time(&labelled);
         let drawn: Vec<_> = panel.series.iter().map(points).collect();
@@ -363,7 +368,8 @@ mod tests {
     #[test]
     fn the_curve_joins_loads_in_their_order_and_names_them() {
         // The second load has more clients, but a lower throughput.
-        let (few, many) = (measured(&[(100, 0)], 1_000), measured(&[(80, 0)], 4_000));
+        let few = measured(&[(100, 0)], 1_000);
+        let many = measured(&[(80, 0)], 4_000);
         let labelled =
             [Labelled { label: "1 client", outcome: &few }, Labelled { label: "64 clients", outcome: &many }];
         let panel = latency_against_rate(&labelled);

@@ -114,7 +114,8 @@ async fn closed_loop(task: ThreadTask, connections: ThreadConnections, clock: Ar
     };
     let mut running = JoinSet::new();
     for (client, mut connection) in of_clients.into_iter().enumerate() {
-        let (task, clock) = (task.clone(), clock.clone());
+        let task = task.clone();
+        let clock = clock.clone();
         running.spawn(async move {
             let mut turn = client;
             loop {
@@ -169,7 +170,9 @@ async fn open_loop(
         if clock.is_measured(intended) {
             task.record(|recorder| recorder.record_lag(now.saturating_sub(sent_at)));
         }
-        let (task, clock, pool) = (task.clone(), clock.clone(), pool.clone());
+        let task = task.clone();
+        let clock = clock.clone();
+        let pool = pool.clone();
         tokio::spawn(async move {
             if let Some(mut connection) = pool.take(&task, &clock, intended, turn).await {
                 task.one_request(&mut connection, &clock, intended, turn).await;

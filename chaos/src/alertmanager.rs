@@ -27,7 +27,8 @@ pub struct TestAlertmanager {
 impl TestAlertmanager {
     /// Starts an Alertmanager that posts to this local port.
     pub async fn start(site: &TestPaths, receiver_port: u16) -> Result<Self> {
-        let (binary, folder) = (find(site)?, tempfile::tempdir()?);
+        let binary = find(site)?;
+        let folder = tempfile::tempdir()?;
         let config = folder.path().join("config.yml");
         let route = "{ receiver: people, group_wait: 1s, group_interval: 1s, repeat_interval: 1h }";
         let to = format!("{{ url: 'http://127.0.0.1:{receiver_port}/', send_resolved: true }}");

@@ -41,8 +41,8 @@ impl Broker {
     /// Starts a broker. Maven downloads it the first time. Clients can reach it only once a proxy listens at
     /// its address.
     pub fn start(site: &TestPaths) -> Result<Self> {
-        let (port, advertised) =
-            (ReservedPort::on(Ipv4Addr::LOCALHOST)?, ReservedPort::on(Ipv4Addr::LOCALHOST)?);
+        let port = ReservedPort::on(Ipv4Addr::LOCALHOST)?;
+        let advertised = ReservedPort::on(Ipv4Addr::LOCALHOST)?;
         let folder = tempfile::tempdir().context("cannot create a temporary folder")?;
         let line = format!("advertised.listeners=PLAINTEXT://127.0.0.1:{}\n", advertised.port);
         std::fs::write(folder.path().join("more.properties"), line)?;
@@ -105,12 +105,14 @@ impl Broker {
         config.set("enable.idempotence", "true").set("message.timeout.ms", "0");
         let producer: BaseProducer<Taken> = config.create_with_context(Taken::default())?;
         let is_over = Arc::new(AtomicBool::new(false));
-        let (over, topic) = (Arc::clone(&is_over), topic.to_owned());
+        let over = Arc::clone(&is_over);
+        let topic = topic.to_owned();
         let thread = std::thread::spawn(move || {
             let mut number = 0;
             // The writer also ends if its handle is dropped.
             while !over.load(Ordering::Relaxed) && Arc::strong_count(&over) > 1 {
-                let (key, value) = (key(number), value(number));
+                let key = key(number);
+                let value = value(number);
                 let record = BaseRecord::with_opaque_to(&topic, Box::new(number)).key(&key);
                 let record = match &value {
                     Some(value) => record.payload(value),
@@ -141,7 +143,8 @@ impl Broker {
             .set("isolation.level", "read_committed");
         let consumer: BaseConsumer = config.create()?;
         consumer.subscribe(&[topic])?;
-        let (mut read, deadline) = (Vec::new(), Instant::now() + limit);
+        let mut read = Vec::new();
+        let deadline = Instant::now() + limit;
         let mut last = Instant::now();
         while Instant::now() < deadline && (read.len() < enough || last.elapsed() < QUIET) {
             if let Some(Ok(message)) = consumer.poll(Duration::from_millis(200)) {

@@ -75,7 +75,8 @@ impl Network {
     pub async fn start_proxy(&self, node: usize, advertised: SocketAddr, real: SocketAddr) -> Result<()> {
         let listener =
             TcpListener::bind(advertised).await.with_context(|| format!("cannot stand at {advertised}"))?;
-        let (directory, strangers) = (Arc::clone(&self.directory), Arc::clone(&self.strangers));
+        let directory = Arc::clone(&self.directory);
+        let strangers = Arc::clone(&self.strangers);
         let proxy = Proxy { node, advertised, real, rules: self.rules.subscribe(), directory, strangers };
         let accepting = tokio::spawn(async move {
             loop {
@@ -154,7 +155,8 @@ impl Proxy {
         if let Some(node) = directory.addresses.get(&source.ip()) {
             return Dialler::Node(*node);
         }
-        let (dialled, is_before_node) = (self.advertised, directory.pids.contains_key(&self.node));
+        let dialled = self.advertised;
+        let is_before_node = directory.pids.contains_key(&self.node);
         let found = tokio::task::spawn_blocking(move || directory.look_up(source, dialled)).await;
         let found = found.unwrap_or(Dialler::Gone);
         if found == Dialler::Stranger && is_before_node {
@@ -220,7 +222,8 @@ impl Direction {
     /// Copies bytes until the sender closes the connection. That, too, arrives only over a working link.
     async fn pump(mut self, mut from: OwnedReadHalf, mut to: OwnedWriteHalf) {
         let (sender, mut pieces) = mpsc::channel::<(Option<Instant>, Vec<u8>)>(PIECES_MAX);
-        let (rules, is_between_nodes) = (self.rules.clone(), self.dialled.is_some());
+        let rules = self.rules.clone();
+        let is_between_nodes = self.dialled.is_some();
         let reading = async move {
             let mut buffer = vec![0; BUFFER_BYTES];
             while let Ok(count @ 1..) = from.read(&mut buffer).await {

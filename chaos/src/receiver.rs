@@ -42,7 +42,8 @@ impl WebhookReceiver {
         let this = Arc::clone(&receiver);
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (this, tls) = (Arc::clone(&this), tls.clone());
+                let this = Arc::clone(&this);
+                let tls = tls.clone();
                 tokio::spawn(async move {
                     match tls {
                         None => this.serve(stream).await,

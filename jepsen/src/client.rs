@@ -117,7 +117,9 @@ impl NodeClient {
         let connector = tls_connector(credentials)?;
         let name = ServerName::try_from(address.bare_host().to_owned())?;
         let connect = move |_: Uri| {
-            let (connector, name, target) = (connector.clone(), name.clone(), target.clone());
+            let connector = connector.clone();
+            let name = name.clone();
+            let target = target.clone();
             async move {
                 let stream = TcpStream::connect(target).await?;
                 stream.set_nodelay(true)?;

@@ -66,7 +66,8 @@ pub fn read(file: impl BufRead) -> anyhow::Result<Vec<StreamEvent>> {
 pub fn check(history: &[StreamEvent]) -> StreamVerdict {
     let sent: HashMap<u64, &str> =
         history.iter().filter_map(|line| Some((line.sent?, line.key.as_str()))).collect();
-    let (mut seen, mut newest) = (HashSet::new(), HashMap::new());
+    let mut seen = HashSet::new();
+    let mut newest = HashMap::new();
     let mut verdict = StreamVerdict::default();
     for line in history {
         let Some(number) = line.read else { continue };

@@ -53,7 +53,8 @@ impl ParameterChoice {
 impl ModelInferRequest {
     /// Adds an input to a request whose contents are raw.
     pub fn push_raw(&mut self, name: &str, datatype: &str, shape: Vec<i64>, raw: impl Into<Bytes>) {
-        let (name, datatype) = (name.to_owned(), datatype.to_owned());
+        let name = name.to_owned();
+        let datatype = datatype.to_owned();
         self.inputs.push(InferInputTensor { name, datatype, shape, ..InferInputTensor::default() });
         self.raw_input_contents.push(raw.into());
     }

@@ -27,7 +27,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let [folder, model, days] = &Vec::from_iter(std::env::args().skip(1))[..] else {
         return Err("usage: aged_backup FOLDER MODEL DAYS".into());
     };
-    let (folder, steps) = (PathBuf::from(folder), days.parse::<u64>()? * STEPS_PER_DAY);
+    let folder = PathBuf::from(folder);
+    let steps = days.parse::<u64>()? * STEPS_PER_DAY;
     let SnapshotContents { meta_bytes, mut state, .. } = read_snapshot(&folder.join(SNAPSHOT_NAME))?;
     let mut meta = SnapshotMeta::decode(&meta_bytes[..])?;
     let last = &mut meta.last_log_id.as_mut().ok_or("the backup has no log index")?.index;
@@ -35,7 +36,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let options = HistoryOptions { segment_bytes: SEGMENT_BYTES, ..HistoryOptions::default() };
     let mut history = History::open(&folder, options)?;
 
-    let (began, mut records) = (state.cluster.wall_time.as_unix_micros() - steps * STEP_MICROS, Vec::new());
+    let began = state.cluster.wall_time.as_unix_micros() - steps * STEP_MICROS;
+    let mut records = Vec::new();
     for step in 0..steps {
         *last += 1;
         let context = EntryContext {

@@ -290,7 +290,8 @@ impl ClusterNode {
             let metrics = metrics.borrow_watched();
             metrics.membership_config.membership().voter_ids().any(|voter| voter == metrics.id)
         };
-        let (voted, deadline) = (votes(), Instant::now() + limit);
+        let voted = votes();
+        let deadline = Instant::now() + limit;
         let hand_over = async {
             self.health.hand_over().await;
             // The leader's word may arrive before the entry that takes the vote.
@@ -334,7 +335,8 @@ impl ClusterNode {
             )));
         }
         self.condition.is_leaving.store(true, Ordering::Relaxed);
-        let (principal, request_id) = (Principal::node(node_id), RequestId::new(Uuid::now_v7()));
+        let principal = Principal::node(node_id);
+        let request_id = RequestId::new(Uuid::now_v7());
         let remove = removal(&self.consensus.applied().state, node_id, LoggedRows::Kept);
         match self.consensus.propose(&principal, request_id, remove, limit).await {
             Ok(_) | Err(ProposeError::Rejected(Rejection::UnknownNode(_))) => Ok(()),

@@ -310,7 +310,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let identity = PeerIdentity { cluster_id: ClusterId::new(Uuid::nil()), node_id: NodeId::new(1000) };
         let nothing = AppliedState { index: LogIndex::new(0), state: Arc::default() };
-        let (live, applied) = (watch::channel(LivePeers::new()).1, watch::channel(nothing).1);
+        let live = watch::channel(LivePeers::new()).1;
+        let applied = watch::channel(nothing).1;
         let peers = Peers::new(identity, PeerTls::default(), live, applied);
         let other = NodeId::new(1001);
         peers.learn_address(other, &listener.local_addr().unwrap().to_string());

@@ -143,7 +143,8 @@ fn spec(model: &str, number: usize) -> Result<RolloutSpec<VersionRef>> {
         Reward { kind: RewardKind::Conversion, higher_is_better: true, labels: Vec::new(), missing: None };
     let arms = (1..=4)
         .map(|arm| {
-            let (name, version) = (format!("arm-{arm}").parse()?, format!("v{arm}").parse()?);
+            let name = format!("arm-{arm}").parse()?;
+            let version = format!("v{arm}").parse()?;
             Ok(Arm { name, version, weight: ppm(250_000)? })
         })
         .collect::<Result<Vec<Arm<VersionRef>>>>()?;

@@ -75,7 +75,8 @@ impl Notifier {
         registry: &Registry,
     ) -> Result<Self, prometheus::Error> {
         let outcomes = webhook_outcomes(registry)?;
-        let (consensus, events) = (cluster.consensus.clone(), cluster.events());
+        let consensus = cluster.consensus.clone();
+        let events = cluster.events();
         Ok(Self { consensus, events, reports, outcomes, webhooks: Webhooks::default(), dispatcher })
     }
 
@@ -126,7 +127,8 @@ impl Notifier {
 
     /// Returns the notifications that the previous leader has not finished.
     async fn left_over(&self, history_due: Instant) -> std::io::Result<Pending> {
-        let (mut pending, state) = (Pending::default(), self.consensus.applied().state);
+        let mut pending = Pending::default();
+        let state = self.consensus.applied().state;
         let unsent = self.reports.notified.get().unsent;
         for entry in unsent.chunk_by(|one, next| one.index == next.index) {
             let Some(UnsentNotification { index, .. }) = entry.first() else { continue };
@@ -172,7 +174,8 @@ impl Notifier {
     /// Adds the notifications for all events that are applied by now.
     async fn read_new_events(&self, pending: &mut Pending, history_due: Instant) -> std::io::Result<()> {
         loop {
-            let (applied, told) = (self.consensus.applied(), self.reports.notified.get().through);
+            let applied = self.consensus.applied();
+            let told = self.reports.notified.get().through;
             if told >= applied.index.get() {
                 return Ok(());
             }
@@ -195,7 +198,8 @@ impl Notifier {
         if pending.deferred.is_empty() {
             return;
         }
-        let (applied, reports) = (self.consensus.applied(), self.reports.latest(REPORTED_WITHIN));
+        let applied = self.consensus.applied();
+        let reports = self.reports.latest(REPORTED_WITHIN);
         let rollouts = approvals::reported(&applied.state, &reports);
         let now = u64::try_from(jiff::Timestamp::now().as_microsecond()).unwrap_or_default();
         let now = WallTime::from_unix_micros(now);

@@ -26,7 +26,8 @@ pub fn obstacle(health: &ClusterHealth, from: NodeId, to: NodeId) -> Option<Stri
 
 /// Runs a call to another node. Gives up with the reason if that node is or becomes unhealthy.
 pub async fn while_healthy<T>(peers: &Peers, to: NodeId, call: impl Future<Output = T>) -> Result<T, String> {
-    let (from, mut health) = (peers.identity().node_id, peers.health());
+    let from = peers.identity().node_id;
+    let mut health = peers.health();
     let unhealthy = async {
         tokio::time::sleep(CALL_TIME_MIN).await;
         loop {
@@ -80,7 +81,8 @@ mod tests {
 
     #[test]
     fn data_goes_to_a_reachable_node_and_to_a_stopping_one_only_if_there_is_no_other() {
-        let (from, nodes) = (NodeId::new(9), [1, 2].map(NodeId::new));
+        let from = NodeId::new(9);
+        let nodes = [1, 2].map(NodeId::new);
         let chosen = |health: &ClusterHealth| choose(nodes.into_iter(), health, from);
         let mut health = ClusterHealth::default();
         let first = chosen(&health).unwrap();

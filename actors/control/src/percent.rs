@@ -48,7 +48,8 @@ impl FromStr for Percent {
 
 impl fmt::Display for Percent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (whole, fraction) = (self.ppm() / PPM_PER_PERCENT, self.ppm() % PPM_PER_PERCENT);
+        let whole = self.ppm() / PPM_PER_PERCENT;
+        let fraction = self.ppm() % PPM_PER_PERCENT;
         if fraction == 0 {
             return write!(f, "{whole}%");
         }

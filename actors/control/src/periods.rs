@@ -97,7 +97,8 @@ impl Every {
 
     /// The periods that cover the range, the oldest first. Those at its ends are cut to it.
     pub fn divide(self, range: Period, zone: &TimeZone, most: usize) -> Result<Vec<Period>, PeriodError> {
-        let (mut periods, mut until_us) = (Vec::new(), range.until_us);
+        let mut periods = Vec::new();
+        let mut until_us = range.until_us;
         while until_us > range.from_us {
             if periods.len() == most {
                 return Err(PeriodError::TooMany(most));

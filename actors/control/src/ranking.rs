@@ -65,8 +65,8 @@ impl Ranking {
                 })
         };
         model.versions.values().filter(|version| has_traffic(version.ordinal)).try_for_each(|version| {
-            let (outputs, classes) =
-                (&version.signature.outputs, version.classes.as_deref().unwrap_or_default());
+            let outputs = &version.signature.outputs;
+            let classes = version.classes.as_deref().unwrap_or_default();
             let rules = self.rules();
             let score = if is_stored {
                 rules.served_score_in(outputs, classes)

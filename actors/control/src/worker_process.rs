@@ -84,7 +84,8 @@ pub async fn run(
 }
 
 async fn log_lines(stderr: ChildStderr, worker: String, model: Option<String>) {
-    let (mut stderr, mut line) = (BufReader::new(stderr), Vec::new());
+    let mut stderr = BufReader::new(stderr);
+    let mut line = Vec::new();
     while let Ok(1..) = (&mut stderr).take(STDERR_LINE_BYTES_MAX).read_until(b'\n', &mut line).await {
         let text = String::from_utf8_lossy(&line);
         match text.trim_end().strip_prefix(WARNING) {

@@ -126,8 +126,8 @@ fn full() -> RoutingTable {
         when: vec![rule(0).when.remove(0)],
         comparison: Comparison { outputs: Vec::new(), others: Agreement::TopOne },
     };
-    let (rules, shadows) =
-        (Some((0..RULES).map(rule).collect()), Some(vec![shadow(ARMS + 1), shadow(ARMS + 2)]));
+    let rules = Some((0..RULES).map(rule).collect());
+    let shadows = Some(vec![shadow(ARMS + 1), shadow(ARMS + 2)]);
     log.apply(Command::Route(RouteCommand::Configure {
         model: model(),
         rules,
@@ -195,7 +195,8 @@ fn tried(strategy: Strategy<VersionRef>) -> RoutingTable {
         interval: Millis::from_secs(1),
         ..RolloutSpec::new(MODEL.parse().unwrap(), version(1), strategy)
     };
-    let (name, spec) = ("try".parse().unwrap(), Box::new(spec));
+    let name = "try".parse().unwrap();
+    let spec = Box::new(spec);
     log.apply(Command::Rollout(RolloutCommand::Start { name, spec, again: false }));
     log.table()
 }

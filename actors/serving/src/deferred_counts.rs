@@ -124,7 +124,8 @@ mod tests {
 
     #[test]
     fn groups_that_failed_make_room_and_those_that_may_be_kept_do_not() {
-        let (held, begun) = (DeferredCounts::<&str, 10>::default(), Instant::now());
+        let held = DeferredCounts::<&str, 10>::default();
+        let begun = Instant::now();
         assert_eq!(held.hold("failed", "a", 6, begun), None);
         assert_eq!(
             held.hold("failed", "b", 5, begun),
@@ -142,7 +143,8 @@ mod tests {
 
     #[test]
     fn a_group_that_has_lost_items_fails_even_if_it_gets_further_ones() {
-        let (held, begun) = (DeferredCounts::<&str, 10>::default(), Instant::now());
+        let held = DeferredCounts::<&str, 10>::default();
+        let begun = Instant::now();
         assert_eq!(held.hold("slow", "a", 1, begun), None);
         assert_eq!(held.hold("other", "b", 1, begun + Duration::from_mins(59)), None);
         assert_eq!(held.check("slow"), Ok(()));
@@ -154,7 +156,8 @@ mod tests {
 
     #[test]
     fn only_the_latest_dropped_groups_are_remembered() {
-        let (held, begun) = (DeferredCounts::<(), 1>::default(), Instant::now());
+        let held = DeferredCounts::<(), 1>::default();
+        let begun = Instant::now();
         for number in 0..=DROPPED_MAX as u32 + 1 {
             assert_eq!(held.hold(&number.to_string(), (), 1, begun + SETTLED_WITHIN * number), None);
         }

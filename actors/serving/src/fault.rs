@@ -102,7 +102,8 @@ mod tests {
     #[test]
     fn callers_mistakes_and_refusals_under_overload_are_no_errors_of_a_version() {
         let text = String::new;
-        let (reason, retry_after) = (Overload::QueueFull, Duration::ZERO);
+        let reason = Overload::QueueFull;
+        let retry_after = Duration::ZERO;
         let table = [
             (InferError::Internal(text()), Fault::Version),
             (InferError::RefusedByModel(text()), Fault::Version),

@@ -350,28 +350,34 @@ impl Inference {
 
 impl InferenceInner {
     fn start_tasks(&self, cluster: &ClusterNode) {
-        let (consensus, routing, metrics) =
-            (self.consensus.clone(), Arc::clone(&self.routing), Arc::clone(&self.metrics));
+        let consensus = self.consensus.clone();
+        let routing = Arc::clone(&self.routing);
+        let metrics = Arc::clone(&self.metrics);
         self.tasks.supervise("routing", move || {
             follow_log(consensus.clone(), Arc::clone(&routing), Arc::clone(&metrics))
         });
-        let (catching_up, consensus, routing) =
-            (Arc::clone(&self.catching_up), self.consensus.clone(), Arc::clone(&self.routing));
+        let catching_up = Arc::clone(&self.catching_up);
+        let consensus = self.consensus.clone();
+        let routing = Arc::clone(&self.routing);
         self.tasks.supervise("catching up", move || {
             Arc::clone(&catching_up).run(consensus.clone(), Arc::clone(&routing))
         });
-        let (board, peers) = (Arc::clone(&self.board), cluster.peers.clone());
+        let board = Arc::clone(&self.board);
+        let peers = cluster.peers.clone();
         self.tasks.supervise("readiness", move || follow_peers(Arc::clone(&board), peers.clone()));
-        let (board, peers, consensus) =
-            (Arc::clone(&self.board), cluster.peers.clone(), self.consensus.clone());
+        let board = Arc::clone(&self.board);
+        let peers = cluster.peers.clone();
+        let consensus = self.consensus.clone();
         self.tasks.supervise("ready controller", move || {
             ready_controller::run(consensus.clone(), peers.clone(), Arc::clone(&board))
         });
         let leases = Arc::clone(&self.leases);
         self.tasks.supervise("leases", move || Arc::clone(&leases).run());
-        let (book, consensus) = (Arc::clone(&self.leases.book), self.consensus.clone());
+        let book = Arc::clone(&self.leases.book);
+        let consensus = self.consensus.clone();
         self.tasks.supervise("fences", move || fence::controller::run(consensus.clone(), Arc::clone(&book)));
-        let (local, interval) = (Arc::clone(&self.local), self.config.health_probe_interval);
+        let local = Arc::clone(&self.local);
+        let interval = self.config.health_probe_interval;
         self.tasks.supervise("health", move || health_monitor::run(Arc::clone(&local), interval));
         let notified = Arc::clone(&self.reports.notified);
         self.tasks.supervise("webhook mark", move || Arc::clone(&notified).persist());

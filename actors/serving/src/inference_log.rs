@@ -338,7 +338,8 @@ impl PendingLogEntry<'_> {
         latency: Duration,
         answer: Result<&NodeResponse, &InferError>,
     ) -> Option<Box<Captured>> {
-        let (context, routed) = (self.context, self.routed);
+        let context = self.context;
+        let routed = self.routed;
         let answered = answer.ok();
         let version = answered.and_then(|answered| answered.retried_on.as_ref()).unwrap_or(&routed.version);
         let rollout = routed.rollout();
@@ -418,7 +419,8 @@ mod tests {
         let asked =
             RouteRequest { model: "digits", version: "", key: None, attributes: Attributes::default() };
         let routed = route(&table, asked, || ids.next()).unwrap();
-        let (inference_logger, sink) = (InferenceLogger::default(), Arc::new(Sink::default()));
+        let inference_logger = InferenceLogger::default();
+        let sink = Arc::new(Sink::default());
         let rules = CaptureRules {
             sample: PartsPerMillion::WHOLE,
             is_required: false,

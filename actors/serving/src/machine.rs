@@ -114,7 +114,8 @@ fn open_files() -> Option<f64> {
 /// Returns `None` if there is no limit.
 fn limited_cpu(max: &str, stat: &str) -> Option<Cpu> {
     let (quota, period) = max.trim().split_once(' ')?;
-    let (quota, period): (f64, f64) = (quota.parse().ok()?, period.parse().ok()?);
+    let quota: f64 = quota.parse().ok()?;
+    let period: f64 = period.parse().ok()?;
     Some(Cpu { busy_seconds: field(stat, "usage_usec")? / 1e6, processors: quota / period })
 }
 
@@ -133,7 +134,8 @@ fn limited_memory(group: GroupMemory) -> Option<f64> {
 }
 
 fn whole_memory(info: &str) -> Option<f64> {
-    let (total, available) = (field(info, "MemTotal:")?, field(info, "MemAvailable:")?);
+    let total = field(info, "MemTotal:")?;
+    let available = field(info, "MemAvailable:")?;
     (total > 0.0).then(|| (1.0 - available / total).clamp(0.0, 1.0))
 }
 
@@ -159,7 +161,8 @@ mod tests {
 
     #[test]
     fn the_share_is_that_of_the_last_minute() {
-        let (mut machine, began) = (Machine::default(), Instant::now());
+        let mut machine = Machine::default();
+        let began = Instant::now();
         let mut look = |seconds: u64, busy_seconds: f64| {
             machine.share(began + Duration::from_secs(seconds), Cpu { busy_seconds, processors: 2.0 })
         };

@@ -189,7 +189,8 @@ impl NodeReports {
             return if is_confirmed { Ok(()) } else { Err("too few voters answer".to_owned()) };
         }
         // Made without a leader too, since plots go on.
-        let (made, (mut report, ledgers)) = (Instant::now(), self.own_report());
+        let made = Instant::now();
+        let (mut report, ledgers) = self.own_report();
         report.is_last = is_last;
         let leader = status.leader.ok_or("there is no leader")?;
         let units = self.traffic.add_units(&mut report, leader);
@@ -211,7 +212,8 @@ impl NodeReports {
     /// Takes this node's own report, as the leader. Returns false if [`Self::accept`] does.
     fn report_here(&self) -> bool {
         let mut known = self.delivered_here.lock();
-        let (made, (mut report, ledgers)) = (Instant::now(), self.own_report());
+        let made = Instant::now();
+        let (mut report, ledgers) = self.own_report();
         let units = self.traffic.add_units(&mut report, self.consensus.node_id());
         let delivered = changes::write(&mut report, ledgers, known.take());
         if !self.accept(report) {
@@ -253,7 +255,8 @@ impl NodeReports {
     }
 
     fn empty_report(&self) -> NodeReport {
-        let (node_id, boot) = (self.consensus.node_id().get(), self.consensus.boot().into());
+        let node_id = self.consensus.node_id().get();
+        let boot = self.consensus.boot().into();
         NodeReport { node_id, boot, ..NodeReport::default() }
     }
 
@@ -265,7 +268,8 @@ impl NodeReports {
             for fill in self.sections.lock().iter() {
                 fill(&mut report);
             }
-            (report.scale, report.unsaved_counts) = (self.scale_as_leader(), self.copies.why_unsaved());
+            report.scale = self.scale_as_leader();
+            report.unsaved_counts = self.copies.why_unsaved();
             self.traffic.history.record(&report);
         }
         report.uptime_ms = Some(starling_timing::as_millis(self.booted.elapsed()));
@@ -301,7 +305,8 @@ mod tests {
 
     #[test]
     fn the_last_whole_report_stays_until_a_newer_one_arrives() {
-        let (mut latest, began) = (LatestReports::new(), Instant::now());
+        let mut latest = LatestReports::new();
+        let began = Instant::now();
         for (second, is_whole, is_news, kept) in [
             (0, false, true, None),
             (1, true, true, Some(1)),

@@ -131,7 +131,8 @@ mod tests {
         let list = ServedList { ids: vec![ItemId::Text(b"a"[..].into()); 10_000], ..ServedList::default() };
         let lists = ServedLists::register(&Registry::new()).unwrap();
         (0..=110).for_each(|sequence| lists.remember(decision(sequence), &list, 0));
-        let (served, other) = (fingerprint(b"a"), fingerprint(b"b"));
+        let served = fingerprint(b"a");
+        let other = fingerprint(b"b");
         assert_eq!([served, other].map(|it| lists.has_served(&decision(110), it)), [Some(true), Some(false)]);
         assert_eq!(lists.has_served(&decision(0), other), None);
         assert_eq!(lists.has_served(&Decision { boot: 1, ..decision(110) }, other), None);

@@ -155,7 +155,9 @@ impl OpenSpan {
     }
 
     fn add_part(&self, work: SpanWork, began: Instant, ended: Instant) {
-        let (trace_id, span_id, parent_id) = (self.trace_id, rand::random(), self.span_id);
+        let trace_id = self.trace_id;
+        let span_id = rand::random();
+        let parent_id = self.span_id;
         self.queue.add(Span {
             trace_id,
             span_id,

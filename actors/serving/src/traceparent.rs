@@ -26,7 +26,10 @@ impl Traceparent {
     pub fn read(text: &str) -> Option<Self> {
         let mut fields = text.trim().splitn(5, '-');
         let mut number = |digits| hexadecimal(fields.next()?, digits);
-        let (version, trace_id, span_id, flags) = (number(2)?, number(32)?, number(16)?, number(2)?);
+        let version = number(2)?;
+        let trace_id = number(32)?;
+        let span_id = number(16)?;
+        let flags = number(2)?;
         let has_more = fields.next().is_some();
         let span_id = u64::try_from(span_id).ok()?;
         let is_valid = version != NO_VERSION && trace_id != 0 && span_id != 0 && (version > 0 || !has_more);

@@ -22,7 +22,8 @@ async fn client(model: &ServedModel) -> Result<GrpcInferenceServiceClient<Channe
     let address = model.address();
     let mut first = Some(dial(&address).await?);
     let connector = service_fn(move |_| {
-        let (first, address) = (first.take(), address.clone());
+        let first = first.take();
+        let address = address.clone();
         async move {
             match first {
                 Some(stream) => Ok(TokioIo::new(stream)),
@@ -67,7 +68,8 @@ fn innermost(error: &dyn std::error::Error) -> String {
 
 pub(super) async fn signature(model: &ServedModel) -> Result<ModelInputs, BenchError> {
     let mut client = client(model).await?;
-    let (name, version) = (model.model.clone(), model.version.clone());
+    let name = model.model.clone();
+    let version = model.version.clone();
     let request = ModelMetadataRequest { name: name.clone(), version: version.clone() };
     let metadata = client.model_metadata(question(model, request)).await;
     let metadata = metadata.map_err(|status| refusal(model, &status))?;

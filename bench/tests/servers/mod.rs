@@ -118,14 +118,17 @@ async fn accept(listener: TcpListener, behaviour: Behaviour, requests: Arc<Atomi
     loop {
         let (stream, _) = listener.accept().await.unwrap();
         stream.set_nodelay(true).unwrap();
-        let (behaviour, requests) = (behaviour.clone(), requests.clone());
+        let behaviour = behaviour.clone();
+        let requests = requests.clone();
         let hang_up = Arc::new(Notify::new());
         let hung_up = hang_up.clone();
         let close = Arc::new(Notify::new());
         let closing = close.clone();
         let service = hyper::service::service_fn(move |request: http::Request<Incoming>| {
-            let (behaviour, requests) = (behaviour.clone(), requests.clone());
-            let (hang_up, close) = (hang_up.clone(), close.clone());
+            let behaviour = behaviour.clone();
+            let requests = requests.clone();
+            let hang_up = hang_up.clone();
+            let close = close.clone();
             async move {
                 request.into_body().collect().await.map_err(std::io::Error::other)?;
                 let step = behaviour(requests.fetch_add(1, Ordering::Relaxed));

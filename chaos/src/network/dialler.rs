@@ -73,7 +73,8 @@ fn is_link_to(path: &std::path::Path, wanted: &str) -> bool {
 // Format of a line: `sl local_address rem_address st tx:rx tr:when retrnsmt uid timeout inode …`. A port may
 // be in several lines, for connections to other remotes or closed connections.
 fn inode_of(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<u64> {
-    let (local, remote) = (as_in_table(local)?, as_in_table(remote)?);
+    let local = as_in_table(local)?;
+    let remote = as_in_table(remote)?;
     table.lines().find_map(|line| {
         let mut columns = line.split_whitespace();
         let found = columns.nth(1)? == local && columns.next()? == remote;
@@ -111,7 +112,8 @@ mod tests {
     fn a_connection_is_traced_to_the_process_that_opened_it() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let (source, dialled) = (client.local_addr().unwrap(), client.peer_addr().unwrap());
+        let source = client.local_addr().unwrap();
+        let dialled = client.peer_addr().unwrap();
         let directory = Directory { pids: [(1, std::process::id())].into(), ..Directory::default() };
         assert_eq!(directory.look_up(source, dialled), Dialler::Node(1));
         assert_eq!(Directory::default().look_up(source, dialled), Dialler::Stranger);

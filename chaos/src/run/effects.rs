@@ -87,7 +87,8 @@ pub(super) fn fault_of(step: &FaultStep, roles: &Roles) -> FaultEvent {
         }
         // A non-voting node would leave the cluster for good, which is what scaling in tests.
         FaultAction::Sigterm { spread } => {
-            (fault.down, fault.is_graceful) = (roles.ordinary(&order)[..roles.count(spread)].to_vec(), true);
+            fault.down = roles.ordinary(&order)[..roles.count(spread)].to_vec();
+            fault.is_graceful = true;
             format!("SIGTERM to {}", roles.name(&fault.down))
         }
         FaultAction::Join => {
@@ -104,13 +105,15 @@ pub(super) fn fault_of(step: &FaultStep, roles: &Roles) -> FaultEvent {
             format!("{role}{} join {}", node_names(&fault.added), pace(one_by_one))
         }
         FaultAction::ScaleIn { non_voting: true, one_by_one, .. } => {
-            (fault.removed, fault.is_graceful) = (roles.non_voting.clone(), true);
+            fault.removed = roles.non_voting.clone();
+            fault.is_graceful = true;
             format!("SIGTERM to non-voting {}, {}", roles.name(&fault.removed), pace(one_by_one))
         }
         FaultAction::ScaleIn { one_by_one, oldest, .. } => {
             let first = if oldest { 0 } else { roles.members.len() - SCALE_STEP };
             fault.down = roles.members[first..first + SCALE_STEP].to_vec();
-            (fault.removed, fault.is_graceful) = (fault.down.clone(), true);
+            fault.removed = fault.down.clone();
+            fault.is_graceful = true;
             format!("SIGTERM to {}, {}; they stay away", roles.name(&fault.down), pace(one_by_one))
         }
         FaultAction::Isolation => {
@@ -118,18 +121,22 @@ pub(super) fn fault_of(step: &FaultStep, roles: &Roles) -> FaultEvent {
             format!("{name} is cut off")
         }
         FaultAction::Flapping { period_ms } => {
-            (fault.cut, fault.is_intermittent) = (links_between(&[target, others]), true);
+            fault.cut = links_between(&[target, others]);
+            fault.is_intermittent = true;
             format!("{name} is cut off and reconnected every {period_ms} ms")
         }
         FaultAction::Halves => {
             let (smaller, larger) = order.split_at(order.len() / 2);
-            (fault.cut, fault.touched) = (links_between(&[smaller, larger]), smaller.to_vec());
+            fault.cut = links_between(&[smaller, larger]);
+            fault.touched = smaller.to_vec();
             format!("the network splits {} from {}", roles.name(smaller), roles.name(larger))
         }
         FaultAction::Bridge => {
             let middle = order.len() / 2;
-            let (left, right) = (&order[..middle], &order[middle + 1..]);
-            (fault.cut, fault.touched) = (links_between(&[left, right]), [left, right].concat());
+            let left = &order[..middle];
+            let right = &order[middle + 1..];
+            fault.cut = links_between(&[left, right]);
+            fault.touched = [left, right].concat();
             format!(
                 "only {} connects {} with {}",
                 roles.name(&[order[middle]]),
@@ -138,11 +145,13 @@ pub(super) fn fault_of(step: &FaultStep, roles: &Roles) -> FaultEvent {
             )
         }
         FaultAction::Ring => {
-            (fault.cut, fault.touched) = (ring(&order), order.clone());
+            fault.cut = ring(&order);
+            fault.touched = order.clone();
             format!("{} reach only their neighbours in a ring", node_names(&order))
         }
         FaultAction::BrokenLink => {
-            (fault.cut, fault.touched) = (links_between(&[target, &others[..1]]), order[..2].to_vec());
+            fault.cut = links_between(&[target, &others[..1]]);
+            fault.touched = order[..2].to_vec();
             format!("the link between {name} and {} is down", roles.name(&others[..1]))
         }
         FaultAction::OneWay { inbound: false } => {
@@ -158,7 +167,8 @@ pub(super) fn fault_of(step: &FaultStep, roles: &Roles) -> FaultEvent {
             format!("{name} cannot be dialled")
         }
         FaultAction::Delay => {
-            (fault.round_trip_ms, fault.touched) = (ROUND_TRIP_MS, Vec::new());
+            fault.round_trip_ms = ROUND_TRIP_MS;
+            fault.touched = Vec::new();
             format!("a round trip between nodes takes {ROUND_TRIP_MS} ms")
         }
         FaultAction::SlowDisk { sync_ms } => {
@@ -191,7 +201,8 @@ pub(super) fn fault_of(step: &FaultStep, roles: &Roles) -> FaultEvent {
 
 /// Cuts the links between distant nodes, so that each node reaches a majority but no two reach the same.
 fn ring(order: &[usize]) -> Vec<NodePair> {
-    let (count, reach) = (order.len(), (order.len() / 2).div_ceil(2));
+    let count = order.len();
+    let reach = (order.len() / 2).div_ceil(2);
     let pairs = (0..count).flat_map(|one| (0..count).map(move |other| (one, other)));
     let distant = pairs.filter(|(one, other)| one.abs_diff(*other).min(count - one.abs_diff(*other)) > reach);
     distant.map(|(one, other)| (order[one], order[other])).collect()

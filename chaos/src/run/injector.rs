@@ -157,7 +157,8 @@ impl<'a> Injector<'a> {
     /// A lasting fault is kept beyond its time until a deploy has finished, or is overdue. So a busy machine
     /// makes a run longer instead of making it fail.
     async fn hold(&self, step: &FaultStep, fault: &FaultEvent) {
-        let (applied_ns, lasts) = (self.recorder.now_ns(), Duration::from_secs(step.lasts_s));
+        let applied_ns = self.recorder.now_ns();
+        let lasts = Duration::from_secs(step.lasts_s);
         sleep(lasts).await;
         let is_lasting = lasts >= Duration::from_nanos(WRITE_BOUND_NS);
         if is_lasting && self.recorder.read(|history| leaves_a_majority(history, fault)) {

@@ -110,7 +110,8 @@ pub async fn run(
     tell(&format!("seed {seed}: {description}"));
 
     let mut extras = Extras::prepare(site, &options.extras)?;
-    let (nodes, args) = (schedule.plan.nodes, [extras.node_args(), options.node_args.clone()].concat());
+    let nodes = schedule.plan.nodes;
+    let args = [extras.node_args(), options.node_args.clone()].concat();
     let mut testbed = Box::pin(Testbed::start(site, equipment, (nodes, schedule.tls), &args, logs)).await?;
     Box::pin(extras.start(&mut testbed.cluster)).await?;
     let recorder = RunRecorder::create(

@@ -200,7 +200,9 @@ impl Schedule {
     pub(super) fn draw(plan: ScheduleSpec) -> Self {
         let mut random = StdRng::seed_from_u64(plan.seed);
         let mut size = Size { nodes: plan.nodes, scaled_out: None, started: plan.nodes };
-        let (mut deck, mut steps, mut at_s) = (VecDeque::new(), Vec::new(), 2);
+        let mut deck = VecDeque::new();
+        let mut steps = Vec::new();
+        let mut at_s = 2;
         while at_s + BRIEF_S.start() + RECOVERY_S <= plan.duration_s || steps.is_empty() {
             if deck.is_empty() {
                 deck = shuffled(&plan, &size, steps.is_empty(), &mut random);
@@ -282,7 +284,8 @@ fn action(
         FaultKind::Pause => FaultAction::Pause { spread },
         FaultKind::Sigterm => FaultAction::Sigterm { spread },
         FaultKind::Join => {
-            (size.nodes, size.started) = (size.nodes + 1, size.started + 1);
+            size.nodes += 1;
+            size.started += 1;
             FaultAction::Join
         }
         FaultKind::Leave => {
@@ -291,7 +294,8 @@ fn action(
         }
         FaultKind::ScaleOut => {
             let non_voting = random.random_bool(0.5) && plan.non_voting;
-            (size.scaled_out, size.started) = (Some(non_voting), size.started + SCALE_STEP);
+            size.scaled_out = Some(non_voting);
+            size.started += SCALE_STEP;
             FaultAction::ScaleOut { non_voting, one_by_one }
         }
         FaultKind::ScaleIn => {
@@ -384,7 +388,8 @@ mod tests {
             &[FaultKind::ScaleOut],
             FaultKind::value_variants(),
         ] {
-            let (mut nodes, mut started) = (3, 3);
+            let mut nodes = 3;
+            let mut started = 3;
             for step in schedule(1, 3, 20_000, faults).steps {
                 let (added, removed) = match step.kind {
                     FaultKind::Join => (1, 0),
@@ -393,7 +398,8 @@ mod tests {
                     FaultKind::ScaleIn => (0, SCALE_STEP),
                     _ => (0, 0),
                 };
-                (nodes, started) = (nodes + added - removed, started + added);
+                nodes = nodes + added - removed;
+                started += added;
                 assert!((3..=7).contains(&nodes) && started <= STARTED_NODES_MAX, "{faults:?}");
             }
         }

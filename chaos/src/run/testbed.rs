@@ -48,7 +48,8 @@ impl Testbed {
         let mut config = ClusterConfig::default_timings().with_partitions();
         config = config.env("STARLING_DATA_PLANE_THREADS", "1");
         config.args.extend_from_slice(args);
-        let (folder, secret) = (equipment.folder.path().to_owned(), equipment.folder.path().join("secret"));
+        let folder = equipment.folder.path().to_owned();
+        let secret = equipment.folder.path().join("secret");
         if tls {
             output(starling(site).args(["secret", "new"]).arg(&secret)).await?;
             config = config.arg("--secret-file", secret.display());
@@ -77,7 +78,8 @@ impl Testbed {
     pub(super) async fn spawn(&mut self, args: &[&str]) -> Result<usize> {
         let node = self.cluster.nodes().len();
         // The node writes straight into the report, so that its log is there however the run ends.
-        let (home, log) = (self.cluster.home(node), self.logs.join(format!("node-{}.log", node + 1)));
+        let home = self.cluster.home(node);
+        let log = self.logs.join(format!("node-{}.log", node + 1));
         std::fs::create_dir_all(&home)?;
         std::os::unix::fs::symlink(log, home.join("node.log"))?;
         let environment = match self.preload() {

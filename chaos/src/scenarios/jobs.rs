@@ -120,10 +120,11 @@ impl TestJob {
     }
 
     async fn declare(&self, cluster: &mut TestCluster, write: &str) -> Result<()> {
-        let (model, nodes) =
-            (cluster.site().models.join("../testdata/slow_loop.onnx"), cluster.nodes().len());
+        let model = cluster.site().models.join("../testdata/slow_loop.onnx");
+        let nodes = cluster.nodes().len();
         cluster.add_version("loop", "v1", &model, nodes).await?;
-        let (manifest, lake) = (cluster.folder().join("job.yaml"), self.place());
+        let manifest = cluster.folder().join("job.yaml");
+        let lake = self.place();
         let spec = format!(
             "{{ model: loop, from: {lake}/in, to: {lake}/out/, format: csv, write: {write}, keep: [id] }}"
         );
@@ -141,11 +142,13 @@ impl TestJob {
 
     /// Waits until the job has ended, and compares its output with its input.
     pub(crate) async fn finish(self, cluster: &mut TestCluster, report: &mut ChaosReport) -> Result<()> {
-        let (mut deadline, mut done_before) = (Instant::now() + PROGRESS_WITHIN, 0);
+        let mut deadline = Instant::now() + PROGRESS_WITHIN;
+        let mut done_before = 0;
         let ended = loop {
             let (state, done) = progress(cluster).await.unwrap_or_default();
             if done > done_before {
-                (deadline, done_before) = (Instant::now() + PROGRESS_WITHIN, done);
+                deadline = Instant::now() + PROGRESS_WITHIN;
+                done_before = done;
             }
             if ["done", "failed", "cancelled"].contains(&state.as_str()) {
                 break state;

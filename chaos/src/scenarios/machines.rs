@@ -149,7 +149,8 @@ async fn strike(
 /// members.
 async fn all_alive(cluster: &mut TestCluster) -> Result<()> {
     cluster.settled(SETTLE_LIMIT).await?;
-    let (running, admin) = (cluster.running().len(), cluster.admin()?);
+    let running = cluster.running().len();
+    let admin = cluster.admin()?;
     wait::until("all members to be alive", SETTLE_LIMIT, || async {
         let nodes = admin.nodes().await?;
         let silent: Vec<u64> = nodes.iter().filter(|node| !node.alive).map(|node| node.node_id).collect();

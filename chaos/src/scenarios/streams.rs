@@ -80,11 +80,14 @@ impl TestStream {
 
     /// `index` is that of the broker in the cluster's network.
     pub(crate) async fn start(&mut self, cluster: &mut TestCluster, index: usize) -> Result<()> {
-        let (broker, brokers, model) = (&self.broker, self.place(), cluster.site().digits_v2());
+        let broker = &self.broker;
+        let brokers = self.place();
+        let model = cluster.site().digits_v2();
         cluster.network().start_proxy(index, broker.address(), broker.behind()).await?;
         broker.topics(&["payments", "scores", DEAD_LETTERS], PARTITIONS).await?;
         cluster.serve_digits("v1", &model).await?;
-        let (from, to) = (format!("{brokers}/payments"), format!("{brokers}/scores"));
+        let from = format!("{brokers}/payments");
+        let to = format!("{brokers}/scores");
         let command = [
             "run",
             "digits",
@@ -110,14 +113,18 @@ impl TestStream {
 
     /// Stops the writer, and compares the answers with its messages.
     pub(crate) async fn finish(self, report: &mut ChaosReport) -> Result<()> {
-        let (broker, writing) = (self.broker, self.writing.context("the stream was not started")?);
+        let broker = self.broker;
+        let writing = self.writing.context("the stream was not started")?;
         let sent = tokio::task::spawn_blocking(|| writing.end()).await??;
         let ended = Instant::now();
         let of = |kind: Kind| {
             sent.iter().copied().filter(|number| Kind::of(*number) == kind).collect::<Vec<u64>>()
         };
-        let (rows, deletions, unfit) = (of(Kind::Row), of(Kind::Deletion), of(Kind::Unfit));
-        let (enough, dead) = (rows.len() + deletions.len(), unfit.len());
+        let rows = of(Kind::Row);
+        let deletions = of(Kind::Deletion);
+        let unfit = of(Kind::Unfit);
+        let enough = rows.len() + deletions.len();
+        let dead = unfit.len();
         let (read, dead_letters) = tokio::task::spawn_blocking(move || {
             let read = broker.read("scores", enough, ANSWERED_WITHIN);
             let dead_letters = broker.read(DEAD_LETTERS, dead, ANSWERED_WITHIN);

@@ -54,7 +54,8 @@ async fn dry_run(cluster: &mut TestCluster, plan: &[&str]) -> Result<(String, St
     let gate = said.lines().find(|line| line.starts_with("  error rate: ")).context("a line of the gate")?;
     let (numbers, verdict) = gate.rsplit_once("): ").context("the verdict of the gate")?;
     let (_, samples) = numbers.rsplit_once("; ").context("the samples of the gate")?;
-    let (verdict, samples) = (verdict.to_owned(), samples.to_owned());
+    let verdict = verdict.to_owned();
+    let samples = samples.to_owned();
     Ok((said, verdict, samples))
 }
 

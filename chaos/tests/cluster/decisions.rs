@@ -17,7 +17,8 @@ async fn a_decision_is_found_from_any_node_with_the_variables_of_its_request() -
     let site = site()?;
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 2).await?;
     cluster.serve_digits("v2", &site.digits_v2()).await?;
-    let (first, second) = (cluster.nodes()[0].grpc(), cluster.nodes()[1].grpc());
+    let first = cluster.nodes()[0].grpc();
+    let second = cluster.nodes()[1].grpc();
     let home = cluster.nodes()[0].node_id().context("the first node has an id")?;
 
     let image = digits::read(&site.models)?.remove(0);

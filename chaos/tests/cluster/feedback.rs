@@ -107,7 +107,8 @@ pub(crate) fn counts(results: &[FeedbackResult]) -> BTreeMap<FeedbackVerdict, us
 /// Number and sum of the rewards in the log.
 pub(crate) async fn in_the_log(admin: &Admin) -> Result<(i64, i64)> {
     let records = admin.events(0).await?;
-    let (mut count, mut sum) = (0, 0);
+    let mut count = 0;
+    let mut sum = 0;
     for record in records.iter().filter(|record| record.kind == "FeedbackRecorded") {
         let event: Value = serde_json::from_str(&record.json)?;
         for cell in event["sums"].as_array().context("the event has no sums")? {
@@ -206,7 +207,9 @@ async fn a_home_that_is_killed_at_any_moment_loses_and_doubles_nothing() -> Resu
         let telling: Vec<_> = nodes
             .iter()
             .map(|node| {
-                let (node, decisions, told) = (*node, decisions.clone(), Arc::clone(&told));
+                let node = *node;
+                let decisions = decisions.clone();
+                let told = Arc::clone(&told);
                 tokio::spawn(async move {
                     for some in decisions.chunks(10) {
                         // If there is no answer, the outcome is unknown. The rewards are sent again below.

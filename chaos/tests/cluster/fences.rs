@@ -79,7 +79,8 @@ async fn once_a_switch_is_said_to_be_done_no_node_answers_by_older_weights() -> 
     let done = Arc::new(AtomicU64::new(0));
     let mut callers = JoinSet::new();
     for node in cluster.nodes().iter().flat_map(|node| [node.grpc(); CALLERS_PER_NODE]) {
-        let (request, done) = (image_of(&cluster, MODEL)?, Arc::clone(&done));
+        let request = image_of(&cluster, MODEL)?;
+        let done = Arc::clone(&done);
         callers.spawn(async move {
             let mut client = connect(node).await?;
             loop {
@@ -159,7 +160,8 @@ async fn a_node_that_is_cut_off_does_as_each_fence_says_and_then_follows() -> Re
     }
     // From now on, the node that is cut off must report it with every answer by the old weights.
     let mut client = connect(cluster.nodes()[alone].grpc()).await?;
-    let (mut frozen, mut stable) = (BTreeSet::new(), BTreeSet::new());
+    let mut frozen = BTreeSet::new();
+    let mut stable = BTreeSet::new();
     for _ in 0..40 {
         let answer = ask(&mut client, &image_of(&cluster, "frozen")?).await?;
         assert!(answer.epoch < switched && answer.cut_off, "{answer:?}");
@@ -245,7 +247,8 @@ async fn an_election_is_over_before_the_strictest_fence_refuses_anybody() -> Res
     let leader = cluster.leader(FAILOVER_LIMIT).await?;
     let mut callers: JoinSet<Result<()>> = JoinSet::new();
     for index in (0..3).filter(|index| *index != leader) {
-        let (node, request) = (cluster.nodes()[index].grpc(), image_of(&cluster, MODEL)?);
+        let node = cluster.nodes()[index].grpc();
+        let request = image_of(&cluster, MODEL)?;
         callers.spawn(async move {
             let mut client = connect(node).await?;
             loop {
@@ -336,7 +339,8 @@ async fn each_stage_of_a_rollout_behind_a_fence_is_settled_before_the_next() -> 
     std::fs::write(&manifest, CANARY)?;
     let mut callers = JoinSet::new();
     for node in cluster.nodes() {
-        let (node, request) = (node.grpc(), image_of(&cluster, MODEL)?);
+        let node = node.grpc();
+        let request = image_of(&cluster, MODEL)?;
         callers.spawn(async move {
             let mut client = connect(node).await?;
             while ask(&mut client, &request).await.is_ok() {}

@@ -28,7 +28,8 @@ fn text(output: &Output) -> String {
 
 #[tokio::test]
 async fn a_short_seed_passes_and_its_history_can_be_judged_again() -> Result<()> {
-    let (site, report) = (site()?, tempfile::tempdir()?);
+    let site = site()?;
+    let report = tempfile::tempdir()?;
     let models = site.models.join("../testdata");
     let input = report.path().join("row.json");
     std::fs::write(&input, "[[1, 2, 3]]")?;
@@ -69,13 +70,16 @@ async fn a_fault_that_cannot_be_caused_is_refused_by_name() -> Result<()> {
 
 #[tokio::test]
 async fn a_run_with_the_users_login_leaves_the_cluster_as_it_was_even_after_ctrl_c() -> Result<()> {
-    let (site, home) = (site()?, tempfile::tempdir()?);
-    let (home, secret) = (home.path(), home.path().join("secret"));
+    let site = site()?;
+    let home = tempfile::tempdir()?;
+    let secret = home.path().join("secret");
+    let home = home.path();
     ensure!(program("starling", home)?.args(["secret", "new"]).arg(&secret).output().await?.status.success());
     let config = ClusterConfig::patient().arg("--secret-file", secret.display());
     let mut cluster = TestCluster::start(&site, config, 1).await?;
     let epoch = cluster.serve_digits("v1", &site.digits_v1()).await?;
-    let (server, history) = (format!("https://{}", cluster.node(0).grpc()), home.join("history.jsonl"));
+    let server = format!("https://{}", cluster.node(0).grpc());
+    let history = home.join("history.jsonl");
     let mut jepsen = program("starling-jepsen", home)?;
     jepsen.args(["run", "--servers", &server, "--clients", "2", "--for", "10m", "--history"]).arg(&history);
 

@@ -101,7 +101,8 @@ async fn with_one_replica_the_deletion_right_after_a_switch_fails_nothing_that_w
     .await?;
     let load = Load::start(&cluster.targets(), digits::read(&site.models)?, LOAD, "all");
     answers_more(&load, 300).await?;
-    let (mut old, mut new) = ("v1", "v2");
+    let mut old = "v1";
+    let mut new = "v2";
     for _ in 0..4 {
         let file = if new == "v2" { site.digits_v2() } else { site.digits_v1() };
         admin.push(MODEL, new, &file).await?;
@@ -109,7 +110,7 @@ async fn with_one_replica_the_deletion_right_after_a_switch_fails_nothing_that_w
         admin.set_route(MODEL, &[(new, WHOLE_PPM)]).await?;
         admin.delete_version(MODEL, old).await?;
         answers_more(&load, 200).await?;
-        (old, new) = (new, old);
+        std::mem::swap(&mut old, &mut new);
     }
     assert_untroubled(&load.stop().await?);
     Ok(())
@@ -136,7 +137,8 @@ async fn a_version_that_does_not_work_never_gets_traffic() -> Result<()> {
         ),
     )?;
     let server = cluster.nodes()[0].grpc().to_string();
-    let (golden, file) = (golden.to_string_lossy(), site.digits_v2());
+    let golden = golden.to_string_lossy();
+    let file = site.digits_v2();
     let file = file.to_string_lossy();
     let args = ["--server", &server, "model", "push", MODEL, &file, "--label", "v2", "--golden", &golden];
     let (code, text) = run_to_end(&site, &args, HANG_LIMIT).await?;
@@ -185,7 +187,8 @@ async fn a_deleted_version_gives_its_memory_and_its_threads_back() -> Result<()>
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
     // This loads everything that the runtime needs for any model.
     cluster.serve_digits("v1", &site.digits_v1()).await?;
-    let (admin, pid) = (cluster.admin()?, cluster.node(0).pid());
+    let admin = cluster.admin()?;
+    let pid = cluster.node(0).pid();
     let without_it = resident_bytes(pid)?;
     let large = site.models.join("../testdata/large.onnx");
     for label in ["v1", "v2", "v3"] {

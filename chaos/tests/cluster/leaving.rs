@@ -57,8 +57,8 @@ async fn the_newer_half_takes_writes_after_the_older_half_was_stopped_at_once() 
 async fn a_non_voting_node_leaves_when_it_stops_and_returns_as_a_new_member() -> Result<()> {
     let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 1).await?;
     // Two ordinary nodes would both get a vote.
-    let (stopped, killed) =
-        (add(&mut cluster, &["--non-voting"]).await?, add(&mut cluster, &["--non-voting"]).await?);
+    let stopped = add(&mut cluster, &["--non-voting"]).await?;
+    let killed = add(&mut cluster, &["--non-voting"]).await?;
     let [voter, stopped_id, killed_id] =
         [id_of(&cluster, 0)?, id_of(&cluster, stopped)?, id_of(&cluster, killed)?];
     let listed = cluster.admin_of(0)?.nodes().await?;
@@ -107,7 +107,8 @@ async fn feedback_that_a_non_voting_node_has_acknowledged_counts_once_after_it_h
     let down = (leader + 1) % 3;
     // With this interval, the rewards reach the log only when the node leaves.
     let leaving = add(&mut cluster, &["--non-voting", "--feedback-flush-interval", "1min"]).await?;
-    let (own, of_down) = (decide(&cluster, leaving, 40).await?, decide(&cluster, down, 10).await?);
+    let own = decide(&cluster, leaving, 40).await?;
+    let of_down = decide(&cluster, down, 10).await?;
     cluster.node(down).kill().await?;
     let address = cluster.nodes()[leaving].grpc();
     let told = tell(address, successes(&[&own[..20], &of_down[..]].concat()), false).await?;

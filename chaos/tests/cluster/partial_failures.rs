@@ -56,7 +56,8 @@ async fn another_leader(cluster: &TestCluster, asked: usize, former: usize) -> R
 async fn a_broken_link_is_named_and_a_leader_behind_a_firewall_hands_over() -> Result<()> {
     let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient().with_partitions(), 3).await?;
     let leader = cluster.leader(START_LIMIT).await?;
-    let (second, third) = ((leader + 1) % 3, (leader + 2) % 3);
+    let second = (leader + 1) % 3;
+    let third = (leader + 2) % 3;
 
     cluster.network().cut(&links_between(&[&[second], &[third]]));
     let unreachable = format!("cannot connect to node {}", id(&cluster, third));
@@ -98,7 +99,8 @@ async fn a_leader_whose_disk_hangs_is_named_and_hands_over() -> Result<()> {
 async fn the_command_line_moves_on_from_a_frozen_node() -> Result<()> {
     let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 2).await?;
     cluster.node(1).pause()?;
-    let (frozen, working) = (cluster.nodes()[1].grpc(), cluster.nodes()[0].grpc());
+    let frozen = cluster.nodes()[1].grpc();
+    let working = cluster.nodes()[0].grpc();
     let servers = format!("{frozen},{working}");
     let (code, text) =
         run_to_end(cluster.site(), &["--server", &servers, "get", "nodes"], START_LIMIT).await?;

@@ -94,7 +94,8 @@ async fn a_version_that_makes_people_wait_longer_is_taken_back_whatever_else_it_
 
     let seconds: Opinion = |version, nth| {
         let usual = if version == "v2" { 1.0 } else { 2.0 };
-        let (said, metric) = (Some(Said::Value(usual + (nth % 5) as f64 / 10.0)), "wait".to_owned());
+        let said = Some(Said::Value(usual + (nth % 5) as f64 / 10.0));
+        let metric = "wait".to_owned();
         Some(FeedbackItem { said, metric, ..FeedbackItem::default() })
     };
     let last = end_of(&mut cluster, "waits", seconds).await?;

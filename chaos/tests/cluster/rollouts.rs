@@ -90,7 +90,8 @@ async fn a_candidate_that_fails_every_image_is_rolled_back_and_nobody_notices() 
     let manifest = canary(&cluster, "broken", steps, rest)?;
     apply(&mut cluster, &manifest).await?;
     let happenings = over(&mut cluster, "try", HANG_LIMIT).await?;
-    let (first, last) = (happenings.first().context("a start")?, happenings.last().context("an end")?);
+    let first = happenings.first().context("a start")?;
+    let last = happenings.last().context("an end")?;
     assert_eq!(last.said.ending.as_deref(), Some("rolledBack"));
     let error_rate = last
         .said
@@ -132,7 +133,8 @@ async fn without_a_second_try_only_requests_of_the_failing_candidate_fail() -> R
                 cells
                     .fold((0, 0), |(requests, errors), cell| (requests + cell.requests, errors + cell.errors))
             };
-            let (candidate, stable) = (of("broken"), of("v2"));
+            let candidate = of("broken");
+            let stable = of("v2");
             let failures = ledger.failures();
             ensure!(candidate == (failures, failures) && failures > 0, "{candidate:?} of {failures}");
             ensure!(stable.0 > 0 && stable.1 == 0, "{stable:?}");

@@ -187,7 +187,8 @@ async fn a_loop_without_end_holds_up_nobody_else_on_its_core() -> Result<()> {
     let mut cluster = TestCluster::start(&site()?, config, 1).await?;
     serve(&mut cluster, HANGING, "slow_loop", wire::VersionSettings::default()).await?;
     serve(&mut cluster, HEALTHY, "matmul", wire::VersionSettings::default()).await?;
-    let (grpc, rest) = (cluster.node(0).grpc(), cluster.node(0).rest());
+    let grpc = cluster.node(0).grpc();
+    let rest = cluster.node(0).rest();
     // Connections are assigned to the cores in turn.
     let clients: Vec<InferClient> = (0..4).map(|_| InferClient::of(grpc)).collect::<Result<_>>()?;
     for client in &clients {
@@ -223,7 +224,8 @@ async fn a_loop_without_end_holds_up_nobody_else_on_its_core() -> Result<()> {
 async fn a_push_says_why_requests_will_run_one_by_one_and_takes_the_word_of_who_knows_better() -> Result<()> {
     let site = site()?;
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
-    let (server, file) = (cluster.node(0).grpc().to_string(), test_model("offset_lookup"));
+    let server = cluster.node(0).grpc().to_string();
+    let file = test_model("offset_lookup");
     let push = ["--server", &server, "model", "push", "lookup", &file.to_string_lossy()].map(str::to_owned);
     for (further, said) in [
         (
@@ -245,8 +247,10 @@ async fn a_version_that_breaks_down_again_and_again_is_left_out_until_it_works_a
     let config = ClusterConfig::patient().arg("--health-probe-interval", "200ms");
     let mut cluster = TestCluster::start(&site()?, config, 2).await?;
     serve(&mut cluster, HANGING, "slow_loop", settings()).await?;
-    let (first, second) = (cluster.node(0).grpc(), cluster.node(1).grpc());
-    let (client, other) = (InferClient::of(first)?, InferClient::of(second)?);
+    let first = cluster.node(0).grpc();
+    let second = cluster.node(1).grpc();
+    let client = InferClient::of(first)?;
+    let other = InferClient::of(second)?;
     let node_of = |response: &ModelInferResponse| match &response.parameters["starling_node"].parameter_choice
     {
         Some(ParameterChoice::StringParam(node)) => node.clone(),
@@ -285,7 +289,9 @@ async fn a_model_whose_only_copy_does_not_work_is_not_ready_and_its_node_is() ->
     let config = ClusterConfig::patient().arg("--health-probe-interval", "200ms");
     let mut cluster = TestCluster::start(&site()?, config, 1).await?;
     serve(&mut cluster, HANGING, "slow_loop", settings()).await?;
-    let (grpc, rest, metrics) = (cluster.node(0).grpc(), cluster.node(0).rest(), cluster.node(0).metrics());
+    let grpc = cluster.node(0).grpc();
+    let rest = cluster.node(0).rest();
+    let metrics = cluster.node(0).metrics();
     let client = InferClient::of(grpc)?;
     assert_eq!((get(rest, "/v2/models/hanging/ready")?, get(metrics, "/readyz")?), (200, 200));
 
@@ -327,7 +333,8 @@ async fn more_than_can_be_done_is_refused_at_once_with_advice_and_the_rest_is_an
         client.infer(loop_request(trips)).await?;
     }
     let asked = (0..300).map(|_| client.infer(loop_request(trips)));
-    let (mut answered, mut refused) = (0, 0);
+    let mut answered = 0;
+    let mut refused = 0;
     for outcome in join_all(asked).await {
         match outcome {
             Ok(_) => answered += 1,

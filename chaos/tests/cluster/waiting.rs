@@ -59,7 +59,8 @@ fn node_of(response: &ModelInferResponse) -> Result<i64> {
 async fn who_gives_up_over_either_protocol_leaves_the_queue_and_is_not_run() -> Result<()> {
     let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 1).await?;
     serve(&mut cluster, HANGING, "slow_loop", with_queue(100)).await?;
-    let (rest, metrics) = (cluster.node(0).rest(), cluster.node(0).metrics());
+    let rest = cluster.node(0).rest();
+    let metrics = cluster.node(0).metrics();
     let client = InferClient::of(cluster.node(0).grpc())?;
 
     // The request runs for longer than this test.
@@ -119,7 +120,8 @@ async fn the_urgent_go_first_also_where_another_node_runs_them() -> Result<()> {
         let answered = Arc::new(AtomicUsize::new(0));
         let mut patient = JoinSet::new();
         for _ in 0..20 {
-            let (client, answered) = (client.clone(), Arc::clone(&answered));
+            let client = client.clone();
+            let answered = Arc::clone(&answered);
             patient.spawn(async move {
                 let answer = client.infer(loop_request(trips)).await;
                 answered.fetch_add(1, Ordering::SeqCst);
@@ -150,7 +152,8 @@ async fn what_one_node_has_no_room_for_is_answered_by_those_that_are_idle() -> R
     let client = InferClient::of(cluster.node(0).grpc())?;
     let trips = trips_for(&client, RUN).await?;
     let ask_at_once = async |requests: usize| -> Result<(BTreeMap<i64, usize>, usize)> {
-        let (mut answered, mut refused) = (BTreeMap::new(), 0);
+        let mut answered = BTreeMap::new();
+        let mut refused = 0;
         for answer in join_all((0..requests).map(|_| client.infer(loop_request(trips)))).await {
             match answer {
                 Ok(response) => *answered.entry(node_of(&response)?).or_default() += 1,

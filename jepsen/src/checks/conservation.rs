@@ -111,7 +111,9 @@ mod tests {
             is_final,
             ..CountReading::default()
         };
-        let (asked, faults, counts) = ((0..10).map(request).collect(), vec![fault], vec![reading]);
+        let asked = (0..10).map(request).collect();
+        let faults = vec![fault];
+        let counts = vec![reading];
         check(&RunHistory { asked, faults, counts, ..RunHistory::default() }).outcome
     }
 

@@ -8,7 +8,8 @@ use crate::history::RunHistory;
 const TITLE: &str = "(f) Rewards, rows and messages count once";
 
 pub(super) fn check(history: &RunHistory) -> CheckResult {
-    let (mut credited, mut violations) = (BTreeSet::new(), Vec::new());
+    let mut credited = BTreeSet::new();
+    let mut violations = Vec::new();
     for reward in history.rewards.iter().filter(|reward| reward.is_credited) {
         if !credited.insert(&reward.decision) {
             let what = format!("the reward for prediction {} was credited twice", reward.decision);

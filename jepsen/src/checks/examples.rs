@@ -48,7 +48,8 @@ pub(crate) fn good() -> RunHistory {
             let is_faulty = (10..50).contains(&second);
             if !(is_faulty && node == 0) {
                 let epoch = second * 10 + node as u64;
-                let (call, answer) = (Call::Write { value: epoch as u32 }, CallResult::Written { epoch });
+                let call = Call::Write { value: epoch as u32 };
+                let answer = CallResult::Written { epoch };
                 history.operations.push(operation(node, (at(second), at(second) + 1), call, answer));
             }
             history.predictions.push(prediction(
@@ -58,7 +59,8 @@ pub(crate) fn good() -> RunHistory {
                 Some(100 + node as u64),
             ));
             let findings = if is_faulty { vec![finding("nodeDown")] } else { Vec::new() };
-            let (called_ns, returned_ns) = (at(second), at(second) + 1);
+            let called_ns = at(second);
+            let returned_ns = at(second) + 1;
             history.statuses.push(StatusEvent {
                 node,
                 called_ns,
@@ -103,7 +105,8 @@ pub(super) fn prediction(
 }
 
 pub(super) fn view(node: usize, second: u64, term: u64) -> LeaderView {
-    let (node_id, voter_ids) = (100 + node as u64, vec![100, 101, 102]);
+    let node_id = 100 + node as u64;
+    let voter_ids = vec![100, 101, 102];
     LeaderView { node, at_ns: at(second), node_id, leader_id: 100, term, voter_ids, has_quorum: true }
 }
 

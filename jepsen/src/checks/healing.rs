@@ -35,7 +35,8 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
             Some(healed_ns) => times_ns.push(healed_ns.saturating_sub(ended_ns)),
             None if history.ended_ns.is_none_or(|run_ended_ns| run_ended_ns < deadline_ns) => {}
             None => {
-                let (bound, reason) = (seconds(HEAL_BOUND_NS), obstacle(history, fault));
+                let bound = seconds(HEAL_BOUND_NS);
+                let reason = obstacle(history, fault);
                 let what = format!("{}: not healed {bound:.0} s after it ended; {reason}", fault.description);
                 violations.push(Violation { at_ns: ended_ns, what });
             }
@@ -59,7 +60,8 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
 /// The time by which each node had reported no problem, and a write had shown that exactly these nodes are
 /// members with the same state.
 pub fn healed_ns(history: &RunHistory, fault: &FaultEvent) -> Option<u64> {
-    let (ended_ns, members) = (fault.ended_ns?, fault.members_afterwards());
+    let ended_ns = fault.ended_ns?;
+    let members = fault.members_afterwards();
     let mut verifications = history.verifications.iter().filter(|one| one.called_ns >= ended_ns);
     let verified = verifications.find(|one| one.all_agree() && one.digests.len() == members.len())?;
     Some(verified.returned_ns.max(clean_ns(history, &members, ended_ns)?))
@@ -79,7 +81,8 @@ fn statuses(history: &RunHistory, node: usize, from_ns: u64) -> impl Iterator<It
 
 /// Says what kept the cluster from counting as healed.
 fn obstacle(history: &RunHistory, fault: &FaultEvent) -> String {
-    let (ended_ns, members) = (fault.ended_ns.unwrap_or_default(), fault.members_afterwards());
+    let ended_ns = fault.ended_ns.unwrap_or_default();
+    let members = fault.members_afterwards();
     let in_time = |called_ns: u64| (ended_ns..ended_ns.saturating_add(HEAL_BOUND_NS)).contains(&called_ns);
     for node in &members {
         let said = || statuses(history, *node, ended_ns).filter(|status| in_time(status.called_ns));

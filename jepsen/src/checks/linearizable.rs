@@ -124,10 +124,12 @@ fn sorted_states<'a>(operations: &[&'a Operation]) -> Result<Vec<State<'a>>, Vio
         return violation(oldest.latest_ns, what);
     }
     for index in (1..states.len()).rev() {
-        let (latest_ns, shown_epoch) = (states[index].latest_ns, states[index].shown_epoch);
+        let latest_ns = states[index].latest_ns;
+        let shown_epoch = states[index].shown_epoch;
         let before = &mut states[index - 1];
         if latest_ns < before.latest_ns {
-            (before.latest_ns, before.shown_epoch) = (latest_ns, shown_epoch);
+            before.latest_ns = latest_ns;
+            before.shown_epoch = shown_epoch;
         }
     }
     Ok(states)
@@ -235,7 +237,8 @@ fn check_refusals_without_epoch(
     for refusal in refusals {
         let Some(expected) = expected_epoch(refusal) else { continue };
         let Ok(index) = states.binary_search_by_key(&expected, |state| state.epoch) else { continue };
-        let (state, next) = (&states[index], states.get(index + 1));
+        let state = &states[index];
+        let next = states.get(index + 1);
         let unseen_ns =
             unseen_write_ns(state, next, unused).max(state.earliest_ns).max(state.lasted_until_ns);
         if next.map_or(u64::MAX, |next| next.earliest_ns).min(unseen_ns) <= returned_ns(refusal) {

@@ -22,7 +22,8 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
     if !history.has_schedule() {
         return CheckResult::new(TITLE, false, UNKNOWN_FAULTS.to_owned(), Vec::new());
     }
-    let (mut judged, mut violations) = (0, Vec::new());
+    let mut judged = 0;
+    let mut violations = Vec::new();
     for fault in &history.faults {
         let Some((from_ns, until_ns)) = fault.span_ns() else { continue };
         let lasted_ns = until_ns.saturating_sub(from_ns);
@@ -71,7 +72,8 @@ pub fn leaves_a_majority(history: &RunHistory, fault: &FaultEvent) -> bool {
 
 /// Whether a deploy began and finished during the fault.
 pub fn has_deployed(history: &RunHistory, fault: &FaultEvent) -> bool {
-    let (from_ns, until_ns) = (fault.applied_ns.unwrap_or(u64::MAX), fault.ended_ns.unwrap_or(u64::MAX));
+    let from_ns = fault.applied_ns.unwrap_or(u64::MAX);
+    let until_ns = fault.ended_ns.unwrap_or(u64::MAX);
     let mut deploys = history.deploys.iter().filter(|deploy| deploy.began_ns >= from_ns);
     deploys.any(|deploy| deploy.promoted_ns.is_some_and(|promoted_ns| promoted_ns <= until_ns))
 }
@@ -183,7 +185,9 @@ mod tests {
         let mut history = good();
         history.views.extend((3..6).map(|node| view(node, 0, 1)));
         let stopped = &mut history.faults[0];
-        (stopped.members, stopped.down, stopped.cut) = ((0..6).collect(), vec![0, 1], Vec::new());
+        stopped.members = (0..6).collect();
+        stopped.down = vec![0, 1];
+        stopped.cut = Vec::new();
         history.operations.iter_mut().for_each(|write| write.node = write.node.map(|node| node + 2));
         assert_eq!(check(&history).outcome, CheckOutcome::NotJudged, "two of three voters were killed");
         history.faults[0].is_graceful = true;
@@ -198,7 +202,8 @@ mod tests {
         let mut history = good();
         history.views.push(view(1, 30, 14));
         assert_eq!(check(&history).outcome, CheckOutcome::Passed);
-        (history.faults[0].round_trip_ms, history.faults[0].cut) = (100, Vec::new());
+        history.faults[0].round_trip_ms = 100;
+        history.faults[0].cut = Vec::new();
         assert_eq!(check(&history).outcome, CheckOutcome::Failed);
     }
 }

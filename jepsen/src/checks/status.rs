@@ -15,7 +15,9 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
     if !history.has_schedule() {
         return CheckResult::new(TITLE, false, UNKNOWN_FAULTS.to_owned(), Vec::new());
     }
-    let (mut faults, mut answers, mut violations) = (0, 0, Vec::new());
+    let mut faults = 0;
+    let mut answers = 0;
+    let mut violations = Vec::new();
     for fault in history.faults.iter().filter(|fault| fault.must_be_reported()) {
         let Some((from_ns, until_ns)) = fault.span_ns() else { continue };
         let during =

@@ -84,7 +84,8 @@ impl Timeline<'_> {
 
     /// A rectangle from one time to another, with a tooltip.
     fn bar(&self, class: &str, span_ns: (u64, u64), (y, height): (f64, f64), tip: &str) -> Markup {
-        let (x, width) = (self.x(span_ns.0), (self.x(span_ns.1) - self.x(span_ns.0)).max(2.0));
+        let x = self.x(span_ns.0);
+        let width = (self.x(span_ns.1) - self.x(span_ns.0)).max(2.0);
         html! { rect class=(class) x=(x) y=(y) width=(width) height=(height) { title { (tip) } } }
     }
 
@@ -234,7 +235,8 @@ impl Timeline<'_> {
             lines.iter().flat_map(|line| line.values.iter().flatten()).fold(1.0, |a: f64, b| a.max(*b));
         let scale = |value: f64| if is_logarithmic { value.ln_1p() } else { value };
         let path = |line: &Series| {
-            let (mut path, mut command) = (String::new(), 'M');
+            let mut path = String::new();
+            let mut command = 'M';
             for (index, value) in (0_u64..).zip(&line.values) {
                 if let Some(value) = value {
                     let x = self.x(index * self.bucket_ns + self.bucket_ns / 2);

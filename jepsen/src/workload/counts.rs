@@ -82,7 +82,8 @@ pub(super) async fn ask(shared: Arc<Shared>, node: Arc<TargetNode>) {
 pub(super) async fn watch(shared: Arc<Shared>) {
     for source in SOURCES.iter().cycle() {
         if let Ok((requests, errors)) = read(&shared, source, false).await {
-            let (at_ns, source) = (shared.recorder.now_ns(), (*source).to_owned());
+            let at_ns = shared.recorder.now_ns();
+            let source = (*source).to_owned();
             shared.recorder.record(HistoryEvent::Count(CountReading {
                 at_ns,
                 source,
@@ -114,7 +115,8 @@ pub(super) async fn read_at_end(shared: &Shared) {
                 Ok((requests, errors)) => CountReading { requests, errors, ..CountReading::default() },
                 Err(error) => CountReading { error: format!("{error:#}"), ..CountReading::default() },
             };
-        let (at_ns, source) = (shared.recorder.now_ns(), source.to_owned());
+        let at_ns = shared.recorder.now_ns();
+        let source = source.to_owned();
         shared.recorder.record(HistoryEvent::Count(CountReading {
             at_ns,
             source,
@@ -145,7 +147,8 @@ async fn read(shared: &Shared, source: &str, is_idle: bool) -> Result<(u64, Opti
         _ => {
             let (requests, _) = test_alert(shared, 0.5).await?;
             // Halves the range in which the number of errors lies.
-            let (mut least, mut most) = (0, if is_idle { requests } else { 0 });
+            let mut least = 0;
+            let mut most = if is_idle { requests } else { 0 };
             while least < most {
                 let middle = least.midpoint(most);
                 let (_, fires) = test_alert(shared, (middle as f64 + 0.5) / requests as f64).await?;

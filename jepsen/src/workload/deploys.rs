@@ -37,7 +37,8 @@ fn awaits_deploy(history: &RunHistory) -> bool {
 }
 
 async fn deploy_version(shared: &Shared, deploy: &mut DeployEvent) -> Result<()> {
-    let (model, label) = (shared.model_name(ModelRole::Deployed), deploy.version.clone());
+    let model = shared.model_name(ModelRole::Deployed);
+    let label = deploy.version.clone();
     record(shared, deploy, "waiting for the push".to_owned());
     models::push(shared, &model, &label).await?;
     record(shared, deploy, "waiting for the version to become ready".to_owned());

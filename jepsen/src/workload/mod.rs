@@ -199,7 +199,8 @@ impl Workload {
     }
 
     fn start_writer(&mut self, node: &Arc<TargetNode>) {
-        let (shared, registers) = (Arc::clone(&self.shared), self.registers.clone());
+        let shared = Arc::clone(&self.shared);
+        let registers = self.registers.clone();
         self.writers.spawn(routes::run(shared, Arc::clone(node), registers, self.writers_started));
         self.writers_started += 1;
     }

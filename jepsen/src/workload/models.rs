@@ -52,7 +52,8 @@ impl TestModel {
     }
 
     pub fn built_in_request() -> ModelInferRequest {
-        let (name, datatype) = ("x".to_owned(), "FP32".to_owned());
+        let name = "x".to_owned();
+        let datatype = "FP32".to_owned();
         ModelInferRequest {
             inputs: vec![InferInputTensor {
                 name,

@@ -38,7 +38,8 @@ pub(super) async fn run(
         ModelRole::Everywhere | ModelRole::Bandit => CALM_PAUSE_MAX,
     };
     while node.is_active() {
-        let (called_ns, sent) = (shared.recorder.now_ns(), request.clone());
+        let called_ns = shared.recorder.now_ns();
+        let sent = request.clone();
         let infer = |service| async move {
             let mut client = GrpcInferenceServiceClient::new(service).max_decoding_message_size(usize::MAX);
             client.model_infer(sent).await

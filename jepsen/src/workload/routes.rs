@@ -136,7 +136,8 @@ pub(super) async fn run(
         tokio::time::sleep(Duration::from_nanos(round_ns - shared.recorder.now_ns() % round_ns)).await;
         let chosen = random.random_range(0..registers.len());
         let register = &registers[chosen];
-        let (write_at, is_conditional) = (random.random_range(0..2), random.random_bool(0.7));
+        let write_at = random.random_range(0..2);
+        let is_conditional = random.random_bool(0.7);
         for position in 0..2 {
             if !node.is_active() {
                 return;

@@ -324,7 +324,8 @@ fn split<'a>(what: &'static str, bytes: &'a [u8]) -> Result<PartReader<'a>, Code
     let short = || CodecError::Damaged { what, reason: format!("{} bytes are too few", bytes.len()) };
     let (number, rest) = bytes.split_first_chunk::<2>().ok_or_else(short)?;
     let (version, payload) = rest.split_first_chunk::<2>().ok_or_else(short)?;
-    let (number, version) = (u16::from_be_bytes(*number), u16::from_be_bytes(*version));
+    let number = u16::from_be_bytes(*number);
+    let version = u16::from_be_bytes(*version);
     Ok(PartReader { what, number, version, payload })
 }
 

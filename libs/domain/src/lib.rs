@@ -215,7 +215,8 @@ impl State {
     /// Checked also before a command is written to the log, because a member that cannot read it would stop
     /// there.
     pub fn require_feature_level(&self, command: &Command) -> Result<(), Rejection> {
-        let (needed, current) = (command.feature_level(), self.cluster.feature_level);
+        let needed = command.feature_level();
+        let current = self.cluster.feature_level;
         if needed <= current {
             return Ok(());
         }

@@ -426,7 +426,8 @@ fn add_loss(
     is_non_voting: bool,
     (restored_to, last_heard): (Option<WallTime>, WallTime),
 ) {
-    let (last_handover, index) = (state.members.last_handover(|member| member != node_id), context.log_index);
+    let last_handover = state.members.last_handover(|member| member != node_id);
+    let index = context.log_index;
     let loss = Loss { node_id, is_non_voting, last_heard, restored_to, last_handover, index, merged: 0 };
     state.members.handovers.note_logging_models(&state.resources);
     state.members.handovers.add_loss(loss);

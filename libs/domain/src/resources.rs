@@ -289,7 +289,8 @@ pub(super) fn decide(state: &State, command: &ResourceCommand) -> Result<Vec<Eve
     let events = match command {
         ResourceCommand::Put { key, document, needs, expected } => {
             if *needs > state.cluster.feature_level {
-                let (needed, current) = (*needs, state.cluster.feature_level);
+                let needed = *needs;
+                let current = state.cluster.feature_level;
                 return Err(Rejection::FeatureNotEnabled { needed, current });
             }
             let known = resources.get(key);
@@ -363,7 +364,8 @@ fn decide_details(resources: &Resources, details: &[DetailUpdate]) -> Result<Vec
     if details.iter().any(|update| update.about.len() + update.text.len() > STATUS_BYTES_MAX) {
         return Err(limit("the length of a detail, in bytes,", STATUS_BYTES_MAX));
     }
-    let (mut details_now, mut news) = (resources.details, Vec::new());
+    let mut details_now = resources.details;
+    let mut news = Vec::new();
     for update in details {
         let Some(known) = resources.as_seen(update) else { continue };
         let before = known.details.get(&update.about);
@@ -387,16 +389,19 @@ fn decide_details(resources: &Resources, details: &[DetailUpdate]) -> Result<Vec
 }
 
 pub(super) fn evolve(state: &mut State, context: &EntryContext, event: &ResourceEvent) {
-    let (resources, at) = (&mut state.resources, state.cluster.log_time);
+    let resources = &mut state.resources;
+    let at = state.cluster.log_time;
     match event {
         ResourceEvent::ResourcePut { key, document } => {
             let revision = context.log_index;
             let known = resources.get(key);
             let uid = known.map_or(revision, |known| known.uid);
             let details = known.map_or_else(OrdMap::new, |known| known.details.clone());
-            let (key, document) = (key.clone(), Arc::clone(document));
+            let key = key.clone();
+            let document = Arc::clone(document);
             // The status described the previous document.
-            let (status, is_terminating) = (None, false);
+            let status = None;
+            let is_terminating = false;
             resources.insert(Resource { key, uid, revision, document, status, is_terminating, details });
         }
         ResourceEvent::ResourceStatusesSet { statuses } => {
@@ -406,7 +411,8 @@ pub(super) fn evolve(state: &mut State, context: &EntryContext, event: &Resource
         }
         ResourceEvent::ResourceDetailsSet { details } => {
             for DetailUpdate { key, about, text, is_last, .. } in details {
-                let (about, text) = (Arc::clone(about), Arc::clone(text));
+                let about = Arc::clone(about);
+                let text = Arc::clone(text);
                 let detail = Detail { text, index: context.log_index, at };
                 resources.set_detail(key, about, (!is_last).then_some(detail));
             }

@@ -101,9 +101,12 @@ fn repeated(
         return Some(CheckedInput { shape, elements: input.elements, data: InputData::Raw(raw) });
     }
     let elements = element_count(&shape)?;
-    let (given, mut contents) = (Elements::of(data_type, &raw), Vec::new());
+    let given = Elements::of(data_type, &raw);
+    let mut contents = Vec::new();
     for index in 0..elements {
-        let (mut rest, mut source, mut stride) = (index, 0, 1);
+        let mut rest = index;
+        let mut source = 0;
+        let mut stride = 1;
         for (length, given_length) in shape.iter().zip(&input.shape).rev() {
             source += (rest % *length as usize).checked_rem(*given_length as usize)? * stride;
             rest /= *length as usize;

@@ -187,8 +187,10 @@ impl LocalModel {
         };
         let input_rules = first.input_rules_with_categories(path);
         let sample = first.sample().map(|sample| checked::to_listed(&signature, sample));
-        let (trees, maps_outputs) = (first.trees().cloned(), first.maps_outputs());
-        let (engine_note, mut warnings) = (first.engine_note().map(str::to_owned), first.warnings().to_vec());
+        let trees = first.trees().cloned();
+        let maps_outputs = first.maps_outputs();
+        let engine_note = first.engine_note().map(str::to_owned);
+        let mut warnings = first.warnings().to_vec();
         if !options.device.is_gpu() && GpuOptions::read(path).is_ok_and(|options| !options.is_empty()) {
             warnings.push(WITHOUT_EFFECT.to_owned());
         }
@@ -391,7 +393,8 @@ impl LocalModel {
         let row_bytes = request.bytes() / request.rows.max(1);
         let rows_max = self.rows_max.min(self.run_bytes() / row_bytes.max(1));
         let mut run = |rows: CheckedRequest| {
-            let (rows, began) = (Arc::new(rows), Instant::now());
+            let rows = Arc::new(rows);
+            let began = Instant::now();
             Ok((respond(&self.signature, &rows, &self.run_whole(&rows)?, None), began.elapsed()))
         };
         let mut runner = ModelRunner { rows_max, call_time_max: Duration::MAX, run: &mut run };

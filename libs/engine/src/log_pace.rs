@@ -17,7 +17,8 @@ impl Pace {
 
     pub fn admits(&mut self, now: Instant) -> bool {
         if now.duration_since(self.second) >= Duration::from_secs(1) {
-            (self.second, self.lines) = (now, 0);
+            self.second = now;
+            self.lines = 0;
         }
         self.lines += 1;
         let is_admitted = self.lines <= self.lines_max;

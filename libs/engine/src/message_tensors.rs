@@ -49,7 +49,8 @@ pub fn inputs(request: &ModelInferRequest) -> Vec<(&str, MessageTensor<'_>)> {
 
 /// The input at `index`, which must exist.
 pub fn input(request: &ModelInferRequest, index: usize) -> MessageTensor<'_> {
-    let (input, raw) = (&request.inputs[index], request.raw_input_contents.get(index));
+    let input = &request.inputs[index];
+    let raw = request.raw_input_contents.get(index);
     tensor(&input.datatype, &input.shape, raw, input.contents.as_ref())
 }
 
@@ -61,7 +62,8 @@ pub fn push_input(
     shape: Vec<i64>,
     raw: Bytes,
 ) {
-    let (name, datatype) = (name.to_owned(), data_type.name().to_owned());
+    let name = name.to_owned();
+    let datatype = data_type.name().to_owned();
     let mut added = InferInputTensor { name, datatype, shape, ..InferInputTensor::default() };
     let is_typed = request.raw_input_contents.is_empty() && !request.inputs.is_empty();
     if is_typed && typed_field(data_type).is_some() {

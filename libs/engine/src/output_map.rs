@@ -211,7 +211,8 @@ impl MappedOutput {
 
     /// No error has a value of the output.
     pub(crate) fn apply(&self, own: &OutputColumn) -> Result<OutputColumn, String> {
-        let (from, data_type) = (&self.from, self.data_type.unwrap_or(own.data_type));
+        let from = &self.from;
+        let data_type = self.data_type.unwrap_or(own.data_type);
         let (mut shape, first, step) = match (self.element, &own.shape[..]) {
             (None, _) if data_type == own.data_type && !self.adds_axis => return Ok(own.clone()),
             (None, shape) => (shape.to_vec(), 0, 1),

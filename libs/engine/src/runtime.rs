@@ -172,7 +172,8 @@ impl EngineContext {
     /// Returns the same library for the sessions of one version. Messages that the runtime logs about them
     /// carry the name of the version.
     pub fn for_version(&self, version: VersionKey, texts_cut: IntCounter) -> Self {
-        let (model, log) = (Some(version.model.to_string()), Arc::new(RuntimeLog::about(version)));
+        let model = Some(version.model.to_string());
+        let log = Arc::new(RuntimeLog::about(version));
         Self { model, log, texts_cut: Some(texts_cut), processes: ProcessGroups::default(), ..self.clone() }
     }
 
@@ -198,7 +199,8 @@ impl EngineContext {
     pub fn with_packages(self, packages: Option<&str>, forbids_fallback: bool) -> Self {
         let mut options = (*self.runtime_options).clone();
         if let Some(python) = &mut options.python {
-            (python.packages, python.forbids_fallback) = (packages.map(str::to_owned), forbids_fallback);
+            python.packages = packages.map(str::to_owned);
+            python.forbids_fallback = forbids_fallback;
         }
         Self { runtime_options: Arc::new(options), ..self }
     }

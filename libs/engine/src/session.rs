@@ -373,7 +373,9 @@ impl ModelSession {
             Engine::Remote(session) => Some(Engine::Remote(session.clone())),
             Engine::Python(_) => None,
         };
-        let (engine_note, gpu, mapped) = (self.engine_note.clone(), self.gpu.clone(), self.mapped.clone());
+        let engine_note = self.engine_note.clone();
+        let gpu = self.gpu.clone();
+        let mapped = self.mapped.clone();
         another.map(|engine| Self {
             engine,
             engine_note,

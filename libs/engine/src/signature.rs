@@ -162,7 +162,8 @@ pub(crate) fn read(
     }
     let notices: Vec<String> = notices.into_iter().flatten().collect();
     let notice = (!notices.is_empty()).then(|| notices.join("; "));
-    let (process_bytes, native_bytes) = (session.process_bytes(), session.native_bytes());
+    let process_bytes = session.process_bytes();
+    let native_bytes = session.native_bytes();
     // A compiled file names the packages of the machine that compiled it, and needs none.
     let packages = if needs_python { session.environment().map(str::to_owned) } else { None };
     Ok((
@@ -258,7 +259,8 @@ pub(crate) fn inspection_options(
         devices::choose(runtime.devices_for(ModelKind::Python), settings.device).unwrap_or_default();
     let allowed = GpuOptions::read(path).and_then(|options| options.among(devices)).unwrap_or_default();
     let device = allowed.first().copied().unwrap_or(Device::Cpu);
-    let (threads, max_memory_bytes) = (settings.threads.max(1) as usize, settings.max_memory_bytes);
+    let threads = settings.threads.max(1) as usize;
+    let max_memory_bytes = settings.max_memory_bytes;
     SessionOptions { device, threads, max_memory_bytes, ..SessionOptions::INSPECTION }
 }
 

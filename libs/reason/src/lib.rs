@@ -24,7 +24,8 @@ pub struct Reason {
 impl Reason {
     /// `message` is what those see who may read the quotation in it. All others see `description`.
     pub fn quoting(description: impl Into<String>, message: impl ToString) -> Self {
-        let (description, message) = (description.into(), message.to_string());
+        let description = description.into();
+        let message = message.to_string();
         Self { quoting: (message != description).then_some(message), description, traceback: None }
     }
 

@@ -193,7 +193,8 @@ pub(crate) struct Partition(pub Vec<PartitionValue>);
 impl Partition {
     /// Splits the trailing segments of these columns from an address.
     pub(crate) fn at_end_of(address: &str, is_wanted: impl Fn(&str) -> bool) -> (&str, Self) {
-        let (mut root, mut values) = (address.trim_end_matches('/'), Vec::new());
+        let mut root = address.trim_end_matches('/');
+        let mut values = Vec::new();
         loop {
             let (above, last) = root.rsplit_once('/').unwrap_or((".", root));
             match partition_value(last).filter(|(name, _)| is_wanted(name)) {

@@ -46,7 +46,8 @@ pub(crate) fn own_input_name(name: &str) -> &str {
 impl ModelPair {
     /// Fails unless `other` takes all inputs of `one`, in any order, and needs no further ones.
     pub fn new(one: Model, other: Model) -> Result<Self, RowsError> {
-        let (ours, theirs) = (by_name(&one), by_name(&other));
+        let ours = by_name(&one);
+        let theirs = by_name(&other);
         let takes_all = ours.keys().all(|name| *name == PARAMETERS_INPUT || theirs.contains_key(name));
         if !takes_all || !theirs.iter().all(|(name, input)| input.optional || ours.contains_key(name)) {
             return Err(different_inputs(&one, &other));
@@ -78,7 +79,8 @@ impl ModelPair {
 
     /// Each model gets the inputs that it takes. Fails if they share none, or one with different types.
     fn overlapping(one: Model, other: Model) -> Result<Self, RowsError> {
-        let (of_one, of_other) = (by_name(&one), by_name(&other));
+        let of_one = by_name(&one);
+        let of_other = by_name(&other);
         let has_same_type = |ours: &ColumnSpec| {
             let theirs = of_other.get(ours.name.as_str())?;
             Some(theirs.element == ours.element)
@@ -269,7 +271,8 @@ fn differences(one: &ArrayRef, other: &ArrayRef) -> Result<Vec<f64>, RowsError> 
         let field = datafusion::arrow::datatypes::Field::new("", column.data_type().clone(), true);
         as_json(&field.into(), column)
     };
-    let (one, other) = (text(one)?, text(other)?);
+    let one = text(one)?;
+    let other = text(other)?;
     let pairs = one.as_string::<i32>().iter().zip(other.as_string::<i32>().iter());
     Ok(pairs.map(|(one, other)| f64::from(u8::from(one != other))).collect())
 }
@@ -278,7 +281,8 @@ fn differences(one: &ArrayRef, other: &ArrayRef) -> Result<Vec<f64>, RowsError> 
 pub(crate) fn numbers(column: &ArrayRef) -> Option<Vec<f64>> {
     if let Some(lists) = column.as_list_opt::<i32>() {
         let offsets = lists.value_offsets();
-        let (first, last) = (*offsets.first()? as usize, *offsets.last()? as usize);
+        let first = *offsets.first()? as usize;
+        let last = *offsets.last()? as usize;
         return numbers(&lists.values().slice(first, last - first));
     }
     if !column.data_type().is_numeric() {

@@ -17,7 +17,8 @@ pub(crate) fn read(text: &str) -> Option<f64> {
     if digits.len() > DIGITS_MAX {
         return None;
     }
-    let (mut number, mut point) = (0_u64, None);
+    let mut number = 0_u64;
+    let mut point = None;
     for (place, byte) in digits.iter().enumerate() {
         match byte {
             b'0'..=b'9' => number = number * 10 + u64::from(byte - b'0'),

@@ -65,7 +65,8 @@ pub struct FeatureSet {
 /// Reads rows that others are compared with. Only they can show that a column holds names, texts or embeddings.
 /// `paths` may have different columns.
 pub async fn read_baseline(paths: &[String], declared: &DeclaredColumns) -> Result<FeatureSet, RowsError> {
-    let (mut survey, mut features) = (Survey::default(), FeatureSet::default());
+    let mut survey = Survey::default();
+    let mut features = FeatureSet::default();
     for_each_column(paths, |name, column| survey.add(name, column)).await?;
     let kinds = survey.kinds(declared, &[])?;
     for_each_column(paths, |name, column| features.add(name, column, kinds.get(name))).await?;
@@ -259,7 +260,8 @@ mod tests {
             let texts =
                 corpus.iter().enumerate().flat_map(|(at, text)| std::iter::repeat_n(text, copies(at)));
             let column: ArrayRef = Arc::new(StringArray::from_iter_values(Vec::from_iter(texts)));
-            let (mut survey, mut features) = (Survey::default(), FeatureSet::default());
+            let mut survey = Survey::default();
+            let mut features = FeatureSet::default();
             survey.add("q", &column).unwrap();
             features.add("q", &column, survey.kinds(declared, &[]).unwrap().get("q")).unwrap();
             let feature = features.by_name.remove("q").unwrap();
@@ -280,8 +282,8 @@ mod tests {
     /// Gray bitmaps of 16 rows, whose widths and brightness vary.
     fn pictures(seed: u64, brightest: u64) -> FeatureSet {
         let bitmap = |number: u64| {
-            let (width, gray) =
-                (4 * (1 + scrambled(number) % 8) as u32, (scrambled(!number) % brightest) as u8);
+            let width = 4 * (1 + scrambled(number) % 8) as u32;
+            let gray = (scrambled(!number) % brightest) as u8;
             let header =
                 [54 + 48 * width, 0, 54, 40, width, 16, 24 << 16 | 1, 0, 0, 0, 0, 0, 0].map(u32::to_le_bytes);
             [&b"BM"[..], header.as_flattened(), &vec![gray; 48 * width as usize]].concat()

@@ -35,7 +35,8 @@ pub struct ColumnSpec {
 impl ColumnSpec {
     /// A required input, or an output, of which nothing else is known.
     pub fn new(name: &str, element: Element, shape: &[i64]) -> Self {
-        let (name, shape) = (name.to_owned(), shape.to_vec());
+        let name = name.to_owned();
+        let shape = shape.to_vec();
         Self {
             name,
             element,

@@ -47,16 +47,14 @@ impl Picture {
     fn turned(self, orientation: u16) -> Self {
         let (width, height) = self.thumbnail_size;
         let is_swapped = (5..=8).contains(&orientation);
-        let (is_from_right, is_from_bottom) =
-            ([2, 3, 7, 8].contains(&orientation), [3, 4, 6, 7].contains(&orientation));
+        let is_from_right = [2, 3, 7, 8].contains(&orientation);
+        let is_from_bottom = [3, 4, 6, 7].contains(&orientation);
         let swapped = |(one, other): Size| if is_swapped { (other, one) } else { (one, other) };
         let thumbnail_size = swapped(self.thumbnail_size);
         let pixel = |place: usize| {
             let (x, y) = swapped((place % thumbnail_size.0, place / thumbnail_size.0));
-            let (x, y) = (
-                if is_from_right { width - 1 - x } else { x },
-                if is_from_bottom { height - 1 - y } else { y },
-            );
+            let x = if is_from_right { width - 1 - x } else { x };
+            let y = if is_from_bottom { height - 1 - y } else { y };
             self.thumbnail[y * width + x]
         };
         Self { size: swapped(self.size), thumbnail_size, thumbnail: (0..width * height).map(pixel).collect() }
@@ -81,7 +79,8 @@ impl Picture {
         let mut thumbnail = Vec::new();
         for top in (0..height).step_by(step) {
             for left in (0..width).step_by(step) {
-                let (mut sums, mut count) = ([0; 3], 0);
+                let mut sums = [0; 3];
+                let mut count = 0;
                 for (y, x) in samples(top, height).flat_map(|y| samples(left, width).map(move |x| (y, x))) {
                     sums.iter_mut().zip(pixel(x, y)?).for_each(|(sum, value)| *sum += value);
                     count += 1;
@@ -113,7 +112,8 @@ impl Picture {
             [&(width as u32).to_be_bytes()[..], &(height as u32).to_be_bytes(), &[8, 2, 0, 0, 0]].concat();
         let mut file = b"\x89PNG\r\n\x1a\n".to_vec();
         for (name, data) in [(b"IHDR", header), (b"IDAT", pixels.finish()?), (b"IEND", Vec::new())] {
-            let (chunk, mut crc) = ([&name[..], &data].concat(), Crc::new());
+            let chunk = [&name[..], &data].concat();
+            let mut crc = Crc::new();
             crc.update(&chunk);
             file.extend(
                 (data.len() as u32).to_be_bytes().iter().chain(&chunk).chain(&crc.sum().to_be_bytes()),
@@ -185,8 +185,8 @@ fn decode(format: ImageFormat, file: &[u8]) -> Option<Decoded> {
 
 /// A number of this many bytes.
 fn number_at(bytes: &[u8], at: usize, length: usize, is_little_endian: bool) -> Option<usize> {
-    let (digits, add) =
-        (bytes.get(at..)?.get(..length)?.iter(), |sum: usize, byte: &u8| sum << 8 | usize::from(*byte));
+    let digits = bytes.get(at..)?.get(..length)?.iter();
+    let add = |sum: usize, byte: &u8| sum << 8 | usize::from(*byte);
     Some(if is_little_endian { digits.rev().fold(0, add) } else { digits.fold(0, add) })
 }
 
@@ -216,7 +216,8 @@ fn bitmap_for_decoder(file: &[u8]) -> Option<Cow<'_, [u8]>> {
         _ => (number(18, 4)?, (number(22, 4)? as i32).unsigned_abs() as usize, number(28, 2)?),
     };
     let row_bytes = Some((width * depth).div_ceil(8)).filter(|bytes| *bytes > 0)?;
-    let ((head, rows), padded) = (file.split_at_checked(number(10, 4)?)?, row_bytes.next_multiple_of(4));
+    let (head, rows) = file.split_at_checked(number(10, 4)?)?;
+    let padded = row_bytes.next_multiple_of(4);
     rows.get(..padded.checked_mul(height.checked_sub(1)?)?.checked_add(row_bytes)?)?;
     let unpadded = || rows.chunks(padded).flat_map(|row| row.iter().take(row_bytes));
     Some(if depth < 8 { head.iter().chain(unpadded()).copied().collect() } else { file.into() })

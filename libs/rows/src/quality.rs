@@ -114,7 +114,8 @@ impl RowReceiver for ScoreCollector {
             let values = numbers(outputs.get(choice?.0)?)?;
             values.len().is_multiple_of(rows.num_rows()).then_some(values)
         };
-        let (scores, numbers) = (values(self.outputs.score), values(self.outputs.number));
+        let scores = values(self.outputs.score);
+        let numbers = values(self.outputs.number);
         let names = self.outputs.score.and_then(|(score, _)| self.class_names.get()?.get(score).cloned());
         self.scores.classes = if self.score_classes.is_empty() {
             names.unwrap_or_default()

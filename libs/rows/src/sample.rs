@@ -37,12 +37,15 @@ async fn read(path: &Path) -> Result<Value, RowsError> {
     let names: Vec<String> = fields.iter().map(|field| field.name().clone()).collect();
     let as_texts: Vec<_> = names.iter().map(|name| UsedColumn::new(name, true)).collect();
     let mut rows = source.read(&as_texts, &names).await?;
-    let (mut typed, mut written, mut has_gaps) = (Vec::new(), Vec::new(), vec![false; names.len()]);
+    let mut typed = Vec::new();
+    let mut written = Vec::new();
+    let mut has_gaps = vec![false; names.len()];
     let mut count = 0;
     while let Some(batch) = rows.next().await {
         let batch = batch?;
         count += batch.len();
-        let (kept, fed): (RecordBatch, RecordBatch) = (batch.kept()?, batch.fed()?);
+        let kept: RecordBatch = batch.kept()?;
+        let fed: RecordBatch = batch.fed()?;
         for (has_gaps, column) in has_gaps.iter_mut().zip(kept.columns()) {
             *has_gaps |= column.logical_null_count() > 0;
         }

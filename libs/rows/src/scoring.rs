@@ -135,7 +135,8 @@ pub async fn quarantine_all(source: Source, scorer: &RowScorer, reason: &str) ->
     while let Some(batch) = read.next().await {
         let batch = batch?;
         for row in 0..batch.len() {
-            let (origin, values) = (batch.origin(row), batch.values(row));
+            let origin = batch.origin(row);
+            let values = batch.values(row);
             scorer.quarantine.take(BadRow { origin, column: None, reason: reason.to_owned(), values })?;
         }
     }
@@ -153,7 +154,8 @@ impl RowScorer {
         // Indexes of the rows that are not rejected.
         let mut left: Vec<u32> = (0..placed.len() as u32).collect();
         let mut current = placed.fed()?;
-        let (inputs, feeds) = (self.model.inputs(), &self.mapping.feeds);
+        let inputs = self.model.inputs();
+        let feeds = &self.mapping.feeds;
         let (kept, mut invalid) = placed.output_types().convert_kept(placed.kept()?)?;
         let converted = loop {
             if !invalid.is_empty() {
@@ -183,7 +185,9 @@ impl RowScorer {
         };
         let mut answers = Answers::new(&self.mapping.kept, self.lists());
         let mut answered = Vec::with_capacity(left.len());
-        let (mut begin, mut end, mut row_bytes) = (0, 0, 0);
+        let mut begin = 0;
+        let mut end = 0;
+        let mut row_bytes = 0;
         while begin < left.len() {
             if begin == end {
                 // The rows from here to `end` can share their tensors.
@@ -242,7 +246,8 @@ impl RowScorer {
         &self,
         rows: &RecordBatch,
     ) -> Result<Result<RecordBatch, RequestFailure>, RowsError> {
-        let (count, refused) = (rows.num_rows(), |reason| Ok(Err(RequestFailure::Refused(reason))));
+        let count = rows.num_rows();
+        let refused = |reason| Ok(Err(RequestFailure::Refused(reason)));
         // If the inputs of a request differ in length, the log has each of them whole in a single row.
         let is_whole = |(input, feed): (&ColumnSpec, &InputColumns)| {
             let column = feed.columns().first().and_then(|name| rows.column_by_name(name));

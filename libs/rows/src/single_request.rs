@@ -33,7 +33,8 @@ pub async fn each_alone(
     options: &MapOptions,
     rows_max: usize,
 ) -> Result<Vec<Vec<Tensor>>, RowsError> {
-    let (from, texts) = (vec![path.display().to_string()], plan::texts(inputs, options));
+    let from = vec![path.display().to_string()];
+    let texts = plan::texts(inputs, options);
     let selection = Selection { from, limit: Some(rows_max), texts, ..Selection::default() };
     let source = Source::open(&selection, Arc::new(Quarantine::new(None, u64::MAX))).await?;
     let mapping = plan::plan(&source.columns(), inputs, options)?;

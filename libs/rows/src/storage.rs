@@ -205,7 +205,8 @@ impl FileHandle {
     pub(crate) fn read_at(&self, offset: u64, length: u64) -> io::Result<Bytes> {
         match self {
             Self::Local(path) => {
-                let (mut file, mut bytes) = (File::open(path)?, Vec::new());
+                let mut file = File::open(path)?;
+                let mut bytes = Vec::new();
                 file.seek(SeekFrom::Start(offset))?;
                 file.take(length).read_to_end(&mut bytes)?;
                 Ok(bytes.into())
@@ -507,7 +508,8 @@ impl Folder {
     /// dropped. `None` where there are no locks: in a bucket, and on some network file systems.
     pub(crate) async fn lock(&self) -> Result<Option<File>, RowsError> {
         let Some(folder) = &self.local else { return Ok(None) };
-        let (folder, began) = (File::open(folder).map_err(|error| self.wrong("", &error))?, Instant::now());
+        let folder = File::open(folder).map_err(|error| self.wrong("", &error))?;
+        let began = Instant::now();
         loop {
             match folder.try_lock() {
                 Ok(()) => return Ok(Some(folder)),

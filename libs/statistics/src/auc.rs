@@ -12,7 +12,8 @@ pub fn auc(mut scored: Vec<(f64, bool)>) -> Option<f64> {
         return None;
     }
     scored.sort_unstable_by(|(one, _), (other, _)| one.total_cmp(other));
-    let (mut negatives_below, mut ordered_pairs) = (0.0, 0.0);
+    let mut negatives_below = 0.0;
+    let mut ordered_pairs = 0.0;
     for tied in scored.chunk_by(|(one, _), (other, _)| one == other) {
         let (tied_positives, tied_negatives) = count(tied);
         ordered_pairs += (negatives_below + tied_negatives / 2.0) * tied_positives;

@@ -151,7 +151,8 @@ fn distance_p_value(distance: f64, m: usize, n: usize) -> f64 {
     if m.saturating_mul(n) <= PAIRS_MAX {
         return exact_distance_p_value(distance, m, n);
     }
-    let (m, n) = (m as f64, n as f64);
+    let m = m as f64;
+    let n = n as f64;
     let scaled = distance * (m * n / (m + n)).sqrt();
     // Near 0 the series converges too slowly, and its sum is 1 to twelve digits.
     if scaled < 0.2 {
@@ -194,7 +195,8 @@ fn shares(
     current: &BTreeMap<String, u64>,
 ) -> impl Iterator<Item = (f64, f64)> {
     let total = |words: &BTreeMap<String, u64>| words.values().sum::<u64>() as f64;
-    let (before, now) = (total(reference), total(current));
+    let before = total(reference);
+    let now = total(current);
     let known: std::collections::BTreeSet<&String> = reference.keys().chain(current.keys()).collect();
     let share = |words: &BTreeMap<String, u64>, word: &String, total: f64| {
         words.get(word).copied().unwrap_or_default() as f64 / total
@@ -235,7 +237,8 @@ fn homogeneity(
     let total = frequent.iter().fold((0.0, 0.0), |sum, (one, other)| (sum.0 + one, sum.1 + other));
     let off = |(one, other): &(f64, f64)| {
         let expected = (one + other) * total.0 / (total.0 + total.1);
-        let (expected_other, distance) = (one + other - expected, (one - expected).powi(2));
+        let expected_other = one + other - expected;
+        let distance = (one - expected).powi(2);
         distance / expected + distance / expected_other
     };
     // One of the columns contains none of the frequent words.

@@ -56,7 +56,8 @@ struct End {
 
 /// Zero of the straight line between the ends, or the middle if that zero does not lie strictly between them.
 fn false_position(below: &End, above: &End, middle: f64) -> f64 {
-    let (from, to) = (below.at.min(above.at), below.at.max(above.at));
+    let from = below.at.min(above.at);
+    let to = below.at.max(above.at);
     let guess = below.at - below.value * (above.at - below.at) / (above.value - below.value);
     if guess > from && guess < to { guess } else { middle }
 }

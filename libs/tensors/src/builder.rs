@@ -254,7 +254,8 @@ impl TensorBuilder {
         let check = |is_infinite: bool| {
             if is_infinite && !may_be_infinite { Err(ValueError::OutOfRange) } else { Ok(()) }
         };
-        let (single, raw) = (number as f32, &mut self.raw);
+        let single = number as f32;
+        let raw = &mut self.raw;
         match self.data_type {
             DataType::Fp16 => {
                 let half = f16::from_f64(number);

@@ -17,9 +17,11 @@ pub enum BadFraming {
 
 /// Checks the framing and the number of elements.
 pub fn check(raw: &[u8], expected: usize) -> Result<(), BadFraming> {
-    let (mut rest, mut element) = (raw, 0);
+    let mut rest = raw;
+    let mut element = 0;
     while let Some((_, after)) = split_first(rest) {
-        (rest, element) = (after, element + 1);
+        rest = after;
+        element += 1;
     }
     match rest.split_first_chunk() {
         Some((length, left)) => Err(BadFraming::Content {

@@ -66,7 +66,8 @@ impl From<Vec<String>> for KnownCategories {
 impl<'a> FromIterator<&'a [u8]> for KnownCategories {
     fn from_iter<T: IntoIterator<Item = &'a [u8]>>(categories: T) -> Self {
         let exact: HashSet<Box<[u8]>> = categories.into_iter().map(Box::from).collect();
-        let (mut by_trimmed, mut by_value) = (HashMap::default(), HashMap::default());
+        let mut by_trimmed = HashMap::default();
+        let mut by_value = HashMap::default();
         for category in &exact {
             let entry = by_trimmed.entry(category.trim_ascii().into());
             entry.and_modify(|only| *only = None).or_insert_with(|| Some(category.clone()));

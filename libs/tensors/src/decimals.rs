@@ -17,10 +17,12 @@ pub fn short_decimal(text: &[u8]) -> Option<f64> {
 pub fn leading_decimal(text: &[u8]) -> Option<(f64, usize)> {
     // Signs follow no pattern, so no branch depends on them.
     let is_negative = *text.first()? == b'-';
-    let (first, mut digits) = (usize::from(is_negative), 0_i64);
+    let first = usize::from(is_negative);
+    let mut digits = 0_i64;
     let mut read_digits = |mut at: usize| {
         while let Some(digit @ 0..=9) = text.get(at).map(|byte| byte.wrapping_sub(b'0')) {
-            (digits, at) = (digits.wrapping_mul(10).wrapping_add(i64::from(digit)), at + 1);
+            digits = digits.wrapping_mul(10).wrapping_add(i64::from(digit));
+            at += 1;
         }
         at
     };

@@ -154,7 +154,8 @@ impl<'s> JsonColumn<'s> {
     }
 
     fn push_next(&mut self, value: Json<'_>) -> Result<(), ColumnError> {
-        let (has_lists, before) = (self.has_lists(), self.builder.count());
+        let has_lists = self.has_lists();
+        let before = self.builder.count();
         self.rows += 1;
         match value.kind() {
             JsonKind::Null if has_lists => self.lengths.push(None),
@@ -190,7 +191,8 @@ impl<'s> JsonColumn<'s> {
 
     /// Shape of the tensor after [`Self::push_row`]; `None` if the rows do not fit the signature.
     pub fn shape_of_rows(&self) -> Option<Vec<i64>> {
-        let (given, wanted) = (&self.row_shape[..], self.expected_row());
+        let given = &self.row_shape[..];
+        let wanted = self.expected_row();
         let stacked = |row: &[i64]| [&[self.rows as i64], row].concat();
         match self.expected {
             _ if self.is_ragged() => Some(stacked(&[])),
@@ -317,7 +319,8 @@ impl<'s> JsonColumn<'s> {
     }
 
     fn push_any_element(&mut self, value: Json<'_>) -> Result<(), ColumnError> {
-        let (data_type, text) = (self.data_type, value.text());
+        let data_type = self.data_type;
+        let text = value.text();
         let pushed = match value.kind() {
             JsonKind::Null => self.builder.push(Scalar::Null),
             JsonKind::Boolean => self.builder.push(Scalar::Bool(text == "true")),

@@ -115,7 +115,9 @@ pub(crate) fn is_well_formed(json: &[u8]) -> bool {
 pub(crate) fn value_end(json: &[u8]) -> Option<usize> {
     let find = |byte: u8, at: usize| next_token(json, at).filter(|next| next.0 == byte).map(|(_, at)| at);
     // The brackets that are still to come: the next, and those after it.
-    let (mut closer, mut outer, mut at) = (None, Vec::new(), 0);
+    let mut closer = None;
+    let mut outer = Vec::new();
+    let mut at = 0;
     loop {
         if closer == Some(b'}') {
             at = find(b':', string_end(json, find(b'"', at)?)?)? + 1;

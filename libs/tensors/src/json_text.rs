@@ -145,7 +145,8 @@ impl<'a> Iterator for JsonValues<'a> {
 
     #[inline(always)]
     fn next(&mut self) -> Option<Json<'a>> {
-        let (json, start) = (self.0.as_bytes(), self.next_start()?);
+        let json = self.0.as_bytes();
+        let start = self.next_start()?;
         let end = match json[start] {
             b']' | b'}' => return None,
             b'"' => json_syntax::string_end(json, start)?,
@@ -165,10 +166,13 @@ const fn is_separator(byte: u8) -> bool {
 
 /// Length of the list or object at the beginning of a text.
 fn container_bytes(json: &[u8]) -> usize {
-    let (mut at, mut depth, mut is_in_string) = (0, 0_usize, false);
+    let mut at = 0;
+    let mut depth = 0_usize;
+    let mut is_in_string = false;
     while let Some(rest) = json.get(at..).filter(|rest| !rest.is_empty()) {
         if let Some(has_odd_quotes) = rest.first_chunk().and_then(plain_chunk) {
-            (at, is_in_string) = (at + CHUNK_BYTES, is_in_string != has_odd_quotes);
+            at += CHUNK_BYTES;
+            is_in_string = is_in_string != has_odd_quotes;
             continue;
         }
         let end = at + rest.len().min(CHUNK_BYTES);
@@ -191,7 +195,8 @@ fn container_bytes(json: &[u8]) -> usize {
 /// Whether the number of quotes is odd; `None` if there may be a bracket or a backslash. The compiler vectorizes this.
 #[inline]
 fn plain_chunk(chunk: &[u8; CHUNK_BYTES]) -> Option<bool> {
-    let (mut special, mut quotes) = (0, 0);
+    let mut special = 0;
+    let mut quotes = 0;
     for byte in chunk {
         // `[`, `\` and `]` differ from `{`, `|` and `}` in one bit.
         special |= u8::from(matches!(byte | 0x20, b'{'..=b'}'));

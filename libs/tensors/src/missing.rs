@@ -70,7 +70,8 @@ pub fn is_word_for_missing(text: &str) -> bool {
 
 /// Replaces [`MISSING_TEXT`] by empty strings in well-formed BYTES contents, and returns their positions.
 pub fn without_missing_texts(raw: &[u8]) -> (Bytes, Vec<usize>) {
-    let (mut replaced, mut positions) = (Vec::with_capacity(raw.len()), Vec::new());
+    let mut replaced = Vec::with_capacity(raw.len());
+    let mut positions = Vec::new();
     for (position, element) in bytes_elements::slices(raw).enumerate() {
         let is_missing = element == MISSING_TEXT;
         positions.extend(is_missing.then_some(position));

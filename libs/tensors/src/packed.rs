@@ -42,7 +42,8 @@ impl Packing {
             return None;
         }
         let size = self.data_type.element_bytes()?;
-        let (lengths, mut values) = (self.lengths(raw)?, Vec::new());
+        let lengths = self.lengths(raw)?;
+        let mut values = Vec::new();
         for (row, length) in bytes_elements::slices(raw).zip(&lengths) {
             values.extend_from_slice(if length.is_some() { row } else { &[0; 8][..size] });
         }

@@ -68,7 +68,8 @@ fn number(sign: f64) -> f64 {
 /// Returns `None` if the text has no such words outside of strings.
 fn with_marks(json: &[u8]) -> Option<Vec<u8>> {
     let mut copy = Vec::new();
-    let (mut copied, mut at) = (0, 0);
+    let mut copied = 0;
+    let mut at = 0;
     while let Some(byte) = json.get(at) {
         match byte {
             b'"' => at += string_bytes(&json[at..]),

@@ -58,10 +58,14 @@ impl<'a> InputBuilder<'a> {
 
     /// `write` returns the number of elements that it has appended.
     fn push_row(&mut self, write: impl FnOnce(&mut Self) -> Option<usize>) -> bool {
-        let (count, bytes) = (self.builder.count(), self.builder.raw.len());
+        let count = self.builder.count();
+        let bytes = self.builder.raw.len();
         let width = write(self).filter(|width| self.fits(*width));
         match width {
-            Some(_) => (self.rows, self.width) = (self.rows + 1, width),
+            Some(_) => {
+                self.rows += 1;
+                self.width = width;
+            }
             None => self.builder.truncate(count, bytes),
         }
         width.is_some()

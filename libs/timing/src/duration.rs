@@ -28,7 +28,8 @@ pub fn parse_or_seconds(text: &str) -> Option<Duration> {
 
 /// jiff has no days or weeks in a duration, and wants the units in descending order.
 fn sum_of_parts(text: &str) -> Option<Duration> {
-    let (mut rest, mut micros) = (Some(text.trim()).filter(|text| !text.is_empty())?, 0_u128);
+    let mut rest = Some(text.trim()).filter(|text| !text.is_empty())?;
+    let mut micros = 0_u128;
     while !rest.is_empty() {
         let (number, after) = rest.split_at(rest.find(|letter: char| !letter.is_ascii_digit())?);
         let after = after.trim_start();

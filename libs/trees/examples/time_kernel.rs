@@ -15,9 +15,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     let [model, rows, scores] = &arguments[..] else {
         return Err("usage: time_kernel MODEL ROWS SCORES".into());
     };
-    let (model, rows) = (std::fs::read(model)?, std::fs::read(rows)?);
+    let model = std::fs::read(model)?;
+    let rows = std::fs::read(rows)?;
     let booster = if model.starts_with(b"tree") { read_lightgbm(&model) } else { read_xgboost(&model) }?;
-    let (width, ensemble) = (booster.feature_count, booster.ensemble);
+    let width = booster.feature_count;
+    let ensemble = booster.ensemble;
     let mut scorer = Scorer::new(&ensemble)?;
     let fastest = scorer.instruction_set;
     for line in std::io::stdin().lines() {
@@ -25,7 +27,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         let (batch_rows, set) = line.split_once(' ').unwrap_or_else(|| (&line, fastest.name()));
         let set = InstructionSet::available().into_iter().find(|available| available.name() == set);
         scorer.instruction_set = set.ok_or("this processor lacks the instruction set")?;
-        let (start, mut predictions) = (Instant::now(), Vec::new());
+        let start = Instant::now();
+        let mut predictions = Vec::new();
         for batch in rows.as_chunks().0.chunks(batch_rows.parse::<usize>()? * width) {
             let column = |feature| FeatureBytes::Single { values: &batch[feature..], stride: width };
             scorer.score(

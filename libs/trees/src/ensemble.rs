@@ -211,7 +211,8 @@ impl Ensemble {
 }
 
 fn depth_of(roots: &[Branch], splits: &[Split], leaves: usize) -> Result<usize, TreeError> {
-    let (mut deepest, mut paths) = (0, 0);
+    let mut deepest = 0;
+    let mut paths = 0;
     let mut pending: Vec<(Branch, usize)> = roots.iter().map(|root| (*root, 0)).collect();
     while let Some((next, depth)) = pending.pop() {
         deepest = deepest.max(depth);

@@ -35,7 +35,8 @@ impl Deliveries {
         declared: &BTreeSet<String>,
     ) -> (Vec<String>, Vec<String>) {
         let (names, thread) = notified(&change.json, change.log_index).unwrap_or_default();
-        let (mut told, mut not_told) = (Vec::new(), Vec::new());
+        let mut told = Vec::new();
+        let mut not_told = Vec::new();
         for name in names {
             let answer = self.0.get(&(name.clone(), change.log_index, thread.clone()));
             if answer.is_some_and(|delivery| {
@@ -76,7 +77,8 @@ mod tests {
     use super::*;
 
     fn detail(name: &str, about: &str, log_index: u64, json: &serde_json::Value) -> ResourceChange {
-        let (name, about) = (name.to_owned(), about.to_owned());
+        let name = name.to_owned();
+        let about = about.to_owned();
         let happened = "detail".to_owned();
         ResourceChange {
             name,

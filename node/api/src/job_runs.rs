@@ -61,7 +61,8 @@ impl RunView {
 
     /// The run for programs, over REST and from `-o json`.
     pub fn to_json(&self, job: &str) -> Value {
-        let (run, text) = (&self.run, |text: &str| (!text.is_empty()).then(|| text.to_owned()));
+        let run = &self.run;
+        let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         let mut json = json!({
             "job": job,
             "id": self.id,

@@ -107,7 +107,8 @@ fn agreement(agreement: &Agreement) -> String {
         Some(Kind::Ignore(_)) => "ignore".to_owned(),
         Some(Kind::Tolerance(tolerance)) => {
             let number = |nano: u64| nano as f64 / 1e9;
-            let (absolute, relative) = (number(tolerance.absolute_nano), number(tolerance.relative_nano));
+            let absolute = number(tolerance.absolute_nano);
+            let relative = number(tolerance.relative_nano);
             format!("tolerance absolute {absolute:e} relative {relative:e}")
         }
         Some(Kind::Distance(distance)) => format!("distance {}", percent(distance.max_ppm)),

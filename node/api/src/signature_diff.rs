@@ -21,7 +21,8 @@ pub fn incompatibility(stable: &Signature, candidate: &Signature) -> Option<Stri
 
 /// The name under which `old` requires the input that `new` calls `name`, if its values suit `new` too.
 pub fn earlier_spelling(old: &Signature, new: &Signature, name: &str) -> Option<String> {
-    let (old, new) = (old.by_column(), new.by_column());
+    let old = old.by_column();
+    let new = new.by_column();
     let is_replaced = |input: &&TensorSpec| {
         !input.optional
             && are_one(&input.name, name)

@@ -21,7 +21,8 @@ pub fn same_version<'a>(
 /// Says which versions get the traffic instead of a ready one, and which command changes that. `None` if the
 /// ready version gets all of it, or if the route has no weights.
 pub fn traffic_hint(model: &Model, label: &str) -> Option<String> {
-    let (name, route) = (&model.name, model.route.as_ref()?);
+    let name = &model.name;
+    let route = model.route.as_ref()?;
     let others: Vec<&str> = route.weights.iter().map(|weighted| weighted.version.as_str()).collect();
     if others.is_empty() || others == [label] {
         return None;

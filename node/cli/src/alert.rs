@@ -151,7 +151,8 @@ pub(super) async fn warn_about(server: &str, documents: &[Document]) -> Result<(
     }
     let client = resources(server).await?;
     let checks = documents.iter().filter(may_warn).map(|one| {
-        let (mut client, document) = (client.clone(), one.text.to_string());
+        let mut client = client.clone();
+        let document = one.text.to_string();
         let request = PutResourceRequest { document, dry_run: true, ..PutResourceRequest::default() };
         async move { client.put_resource(request).await }
     });

@@ -133,7 +133,8 @@ impl LocalArtifact {
         if declared == Declared::Nothing
             && let Some(name) = nested_model::find(path)?
         {
-            let (choice, options) = (nested_model::remark(&name), ModelOptions::of_steps(Some(vec![name])));
+            let choice = nested_model::remark(&name);
+            let options = ModelOptions::of_steps(Some(vec![name]));
             return Ok(Self {
                 choice: Some(choice),
                 ..Self::read_with_options(path, golden, sample, &options)?
@@ -183,7 +184,8 @@ impl LocalArtifact {
         let names_classes = merged.contains_key(CLASSES_OPTION);
         let declares_inputs = merged.contains_key(INPUTS_OPTION);
         let maps_outputs = merged.contains_key(OUTPUT_MAP_OPTION);
-        let (names_columns, text) = (merged.contains_key("columns"), Value::Object(merged).to_string());
+        let names_columns = merged.contains_key("columns");
+        let text = Value::Object(merged).to_string();
         let file = NamedTempFile::new()
             .and_then(|mut file| file.write_all(text.as_bytes()).map(|()| file))
             .map_err(|error| CliError::Local(format!("no temporary file can be written: {error}")))?;

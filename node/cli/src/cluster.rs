@@ -92,7 +92,8 @@ async fn backup(server: &str, path: &Path, allow_missing: bool) -> Result<(), Cl
     bar.finish_and_clear();
     file.as_file().sync_all().map_err(wrong)?;
     file.persist(path).map_err(|error| wrong(error.error))?;
-    let (index, path) = (header.log_index, path.display());
+    let index = header.log_index;
+    let path = path.display();
     if header.missing.is_empty() {
         return output::print_done(&format!("everything up to log index {index} is in {path}"));
     }

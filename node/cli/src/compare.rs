@@ -62,8 +62,10 @@ async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
         let of_cluster = ClusterModelOptions { server, version, trusts_code: trust_code, max_batch: None };
         open_model::download(&model, of_cluster, runtime_options.clone()).await
     };
-    let (first, second) = (open(&one).await?, open(&other).await?);
-    let (first, second) = (Arc::new(first.in_form_of(&second)), Arc::new(second));
+    let first = open(&one).await?;
+    let second = open(&other).await?;
+    let first = Arc::new(first.in_form_of(&second));
+    let second = Arc::new(second);
     let both = Arc::new(ModelPair::apart(Arc::clone(&first).for_replay(), Arc::clone(&second).for_replay()));
     let versions = [first, second];
     let dropped = dropped_names(server, &model, &versions).await?.unwrap_or_default();

@@ -66,15 +66,16 @@ async fn compile(args: &CompileArgs) -> Result<(), CliError> {
     }
     let folder =
         tempfile::tempdir().map_err(|error| CliError::Local(format!("no room for the model: {error}")))?;
-    let (name, path) = (model.to_string(), folder.path().join("model"));
+    let name = model.to_string();
+    let path = folder.path().join("model");
     let artifact = LocalArtifact::read_with_options(&model.path, &[], args.sample.as_deref(), &options)
         .and_then(|read| read.with_sample_predictions(args.sample_predictions.as_deref()));
     artifact.map_err(|error| model.name_source(error))?.save(&path)?;
     let file = ModelFile { name: name.clone(), ..ModelFile::at(&path) };
     let engine_options = EngineOptions { tries_own_code: true, ..runtime_options(Device::Cpu)? };
     let scorer = open_model::load(file, engine_options).await?;
-    let (model, cannot) =
-        (scorer.model(), |reason: &str| CliError::No(format!("{name} is not compiled: {reason}")));
+    let model = scorer.model();
+    let cannot = |reason: &str| CliError::No(format!("{name} is not compiled: {reason}"));
     let engine = model.engine_note().unwrap_or_default();
     let Some(contents) = model.compiled_file() else {
         return Err(match engine.split_once("because ") {

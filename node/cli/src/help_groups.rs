@@ -15,7 +15,8 @@ pub const GROUPS: &[(&str, &[&str])] = &[
 
 /// Replaces the list of commands in the help by the groups.
 pub fn with_groups(starling: Command) -> Command {
-    let (header, literal) = (*starling.get_styles().get_header(), *starling.get_styles().get_literal());
+    let header = *starling.get_styles().get_header();
+    let literal = *starling.get_styles().get_literal();
     let width = starling.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or_default();
     let mut groups = String::new();
     for (heading, names) in GROUPS {

@@ -124,7 +124,8 @@ async fn look(server: &str, name: &str, id: &str, wait: bool) -> Result<RunView,
     let bar = indicatif::ProgressBar::new_spinner();
     bar.enable_steady_tick(Duration::from_millis(200));
     let request = GetResourceRequest { kind: "Job".to_owned(), name: name.to_owned(), stale: false };
-    let (mut client, mut said) = (resources(server).await?, String::new());
+    let mut client = resources(server).await?;
+    let mut said = String::new();
     let mut id = id.to_owned();
     let ended = loop {
         let job = match client.get_resource(request.clone()).await {

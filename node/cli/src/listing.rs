@@ -69,7 +69,8 @@ pub fn split_kind_and_name(mut words: Vec<OsString>) -> Vec<OsString> {
         && !name.is_empty()
         && !name.starts_with('-')
     {
-        let (kind, name) = (OsString::from(kind), OsString::from(name));
+        let kind = OsString::from(kind);
+        let name = OsString::from(name);
         words[index] = kind;
         words.insert(index + 1, name);
     }

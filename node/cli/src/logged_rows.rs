@@ -94,6 +94,7 @@ pub(super) fn refused(skipped: &Skipped) -> Option<String> {
 }
 
 pub(super) fn left_out(skipped: &Skipped) -> Option<String> {
-    let (count, causes) = (HumanCount(skipped.left_out.len() as u64), skipped.causes.join("; a version "));
+    let count = HumanCount(skipped.left_out.len() as u64);
+    let causes = skipped.causes.join("; a version ");
     (!causes.is_empty()).then(|| format!("{count} rows were left out: a version {causes}"))
 }

@@ -396,7 +396,8 @@ pub async fn send<Answer, Call: Future<Output = tonic::Result<tonic::Response<An
     let (sender, receiver) = mpsc::channel(CHUNKS_IN_FLIGHT);
     let bar = progress_bar(artifact.size_bytes, &format!("{model} {label}"));
     let reader = {
-        let (artifact, bar) = (artifact.clone(), bar.clone());
+        let artifact = artifact.clone();
+        let bar = bar.clone();
         tokio::task::spawn_blocking(move || send_chunks(&artifact, header, &sender, &bar))
     };
     let answer = call(ReceiverStream::new(receiver)).await;

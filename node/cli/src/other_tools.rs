@@ -129,7 +129,8 @@ pub fn with_suggestion(mut error: Error, known: &Command, typed: impl Iterator<I
 
 /// `typed` does not include the name of the program.
 fn ours(known: &Command, typed: impl Iterator<Item = String>) -> Option<&'static str> {
-    let (mut command, mut before) = (known, String::new());
+    let mut command = known;
+    let mut before = String::new();
     let mut words = typed;
     while let Some(word) = words.next() {
         if word == "--server" {

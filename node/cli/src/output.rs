@@ -120,7 +120,8 @@ fn broken(line: &str, characters_max: usize) -> String {
     if line.chars().count() <= characters_max || !line.starts_with(INDENT) {
         return line.to_owned();
     }
-    let (mut text, mut on_line) = (String::new(), 0);
+    let mut text = String::new();
+    let mut on_line = 0;
     for word in line.split_whitespace() {
         let characters = word.chars().count() + 1;
         if text.is_empty() {

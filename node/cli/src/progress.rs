@@ -13,8 +13,10 @@ const LINE_EVERY: Duration = Duration::from_mins(1);
 
 /// Shows `state` while the work goes on: beside a spinner on a terminal, and otherwise as a line now and then.
 pub async fn with_progress<T>(work: impl Future<Output = T>, state: impl Fn() -> String) -> T {
-    let (began, is_terminal) = (Instant::now(), std::io::stderr().is_terminal());
-    let (mut work, spinner) = (Box::pin(work), ProgressBar::new_spinner());
+    let began = Instant::now();
+    let is_terminal = std::io::stderr().is_terminal();
+    let mut work = Box::pin(work);
+    let spinner = ProgressBar::new_spinner();
     loop {
         let pause = if is_terminal { SPINNER_EVERY } else { LINE_EVERY };
         if let Ok(done) = tokio::time::timeout(pause, &mut work).await {

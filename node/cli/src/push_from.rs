@@ -113,7 +113,9 @@ pub async fn fetch(
             CliError::Local(format!("the model cannot be stored in the temporary folder: {error}"))
         })
     };
-    let (config, folder, scratch) = (source_config::from_environment(), temporary()?, temporary()?);
+    let config = source_config::from_environment();
+    let folder = temporary()?;
+    let scratch = temporary()?;
     output::remark(&format!("fetching {}", first.source));
     let mut poller = Poller::default();
     let resolved = Box::pin(poller.stable(source, first, &config, folder.path(), ("", QUIET))).await?;

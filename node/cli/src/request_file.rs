@@ -104,7 +104,8 @@ fn with_prompt_name(signature: &[TensorMetadata], document: &Value) -> Vec<Tenso
     let is_named = names_it(document) || document.as_array().is_some_and(|rows| rows.iter().any(names_it));
     let mut inputs = signature.to_vec();
     if is_named && !inputs.is_empty() && inputs.iter().all(|input| input.name != PROMPT_NAME) {
-        let (name, datatype) = (PROMPT_NAME.to_owned(), "BYTES".to_owned());
+        let name = PROMPT_NAME.to_owned();
+        let datatype = "BYTES".to_owned();
         inputs.push(TensorMetadata { name, datatype, shape: vec![-1] });
     }
     inputs

@@ -99,7 +99,8 @@ pub async fn one_or_all(
     name: Option<String>,
     stale: bool,
 ) -> Result<Vec<Resource>, CliError> {
-    let (mut client, kind) = (resources(server).await?, kind.name.to_owned());
+    let mut client = resources(server).await?;
+    let kind = kind.name.to_owned();
     match name {
         Some(name) => {
             Ok(vec![client.get_resource(GetResourceRequest { kind, name, stale }).await?.into_inner()])
@@ -114,7 +115,8 @@ pub async fn all(
     kind: String,
     stale: bool,
 ) -> Result<Vec<Resource>, CliError> {
-    let (mut found, mut after) = (Vec::new(), String::new());
+    let mut found = Vec::new();
+    let mut after = String::new();
     loop {
         let request = ListResourcesRequest { kind: kind.clone(), after, limit: 0, stale };
         let page = client.list_resources(request).await?.into_inner();

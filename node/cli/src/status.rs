@@ -127,7 +127,8 @@ fn lines(answer: &OverviewResponse, is_wide: bool, now: i64) -> Vec<String> {
     }
     let (shown_max, characters_max) =
         if is_wide { (usize::MAX, usize::MAX) } else { (SHOWN_MAX, CHARACTERS_MAX) };
-    let (mut rows, mut reasons) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut reasons = Vec::new();
     for alike in answer.findings.chunk_by(|one, other| one.signal == other.signal) {
         for finding in alike.iter().take(shown_max) {
             let Finding { signal, about, why, command, .. } = finding;

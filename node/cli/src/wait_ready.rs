@@ -42,7 +42,8 @@ async fn poll(
     timeout: Duration,
 ) -> Result<Version, CliError> {
     let deadline = Instant::now() + timeout;
-    let (mut ready_at, mut backoff) = (None, Backoff::new(POLL_PAUSE_MIN, POLL_PAUSE_MAX));
+    let mut ready_at = None;
+    let mut backoff = Backoff::new(POLL_PAUSE_MIN, POLL_PAUSE_MAX);
     loop {
         let request = ListRequest { model: model.to_owned(), stale: false };
         let versions = client.list_versions(request).await?.into_inner().versions;
@@ -76,7 +77,8 @@ async fn poll(
 
 /// Returns `None` if every node that should have the version has it.
 fn missing(version: &Version) -> Option<String> {
-    let (held, missing) = (version.loaded_on.len(), &version.missing_on);
+    let held = version.loaded_on.len();
+    let missing = &version.missing_on;
     let reasons: Vec<String> = missing
         .iter()
         .map(|absence| match absence.reason.as_str() {
@@ -85,7 +87,8 @@ fn missing(version: &Version) -> Option<String> {
         })
         .collect();
     (!missing.is_empty()).then(|| {
-        let (label, all) = (&version.label, held + missing.len());
+        let label = &version.label;
+        let all = held + missing.len();
         format!("{label} is on {held} of {all} nodes; {}", reasons.join("; "))
     })
 }

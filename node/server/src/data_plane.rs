@@ -90,7 +90,8 @@ impl DataPlane {
     ) -> io::Result<Self> {
         let end_connections = CancellationToken::new();
         let mut desks = Vec::with_capacity(threads);
-        let (mut cores, mut runtimes) = (Vec::with_capacity(threads), Vec::with_capacity(threads));
+        let mut cores = Vec::with_capacity(threads);
+        let mut runtimes = Vec::with_capacity(threads);
         for index in 0..threads {
             let (sender, receiver) = mpsc::channel(CONNECTIONS_WAITING_MAX);
             let (core, runtime) = start_core(index, receiver, end_connections.clone())?;
@@ -423,8 +424,10 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_request_that_runs_when_the_node_stops_is_answered_and_new_ones_are_refused() {
-        let (arrived, may_answer) = (Arc::new(Semaphore::new(0)), Arc::new(Semaphore::new(0)));
-        let (in_handler, answer) = (arrived.clone(), may_answer.clone());
+        let arrived = Arc::new(Semaphore::new(0));
+        let may_answer = Arc::new(Semaphore::new(0));
+        let in_handler = arrived.clone();
+        let answer = may_answer.clone();
         let handler = move || async move {
             in_handler.add_permits(1);
             answer.acquire().await.unwrap().forget();

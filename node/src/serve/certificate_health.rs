@@ -51,7 +51,8 @@ impl CertificateHealth {
 
     /// Report for the other nodes.
     pub(super) fn report(&self) -> Certificate {
-        let (known, now) = (self.0.lock(), starling_timing::since_epoch().as_secs());
+        let known = self.0.lock();
+        let now = starling_timing::since_epoch().as_secs();
         let seconds_left = known.validity.map(|validity| validity.ends as i64 - now as i64);
         let problem = problem(known.validity, known.refused.as_deref(), now).unwrap_or_default();
         Certificate { seconds_left, problem }

@@ -51,8 +51,8 @@ pub(super) fn prepare(data_dir: &Path, non_voting: bool) -> Result<bool, Startup
     };
     let refuse = |problem: &str| Err(StartupError::AsItIsSet(format!("data directory {shown} {problem}")));
     let _lock = lock_data_dir(data_dir).map_err(|error| StartupError::AsThingsAre(error.to_string()))?;
-    let (mark, identity) =
-        (read::<Mark>(&mark_file).map_err(unusable)?, node_uuid(data_dir).map_err(unusable)?);
+    let mark = read::<Mark>(&mark_file).map_err(unusable)?;
+    let identity = node_uuid(data_dir).map_err(unusable)?;
     let was_member = mark.as_ref().is_some_and(|mark| mark.is_removed);
     if let Some(mark) = mark {
         if mark.node_uuid.zip(identity).is_some_and(|(marked, found)| marked != found) {
@@ -179,7 +179,8 @@ mod tests {
 
     #[test]
     fn the_data_of_an_ordinary_member_is_never_deleted() {
-        let (ordinary, removed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let ordinary = tempfile::tempdir().unwrap();
+        let removed = tempfile::tempdir().unwrap();
         run_node(ordinary.path());
         assert!(refusal(ordinary.path(), true).contains("started without --non-voting"));
         assert_eq!(prepare(ordinary.path(), false), Ok(false));

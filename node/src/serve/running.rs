@@ -74,7 +74,8 @@ pub(super) async fn run(
     if let Some(file) = &tls.secret_file {
         tracing::info!(secret = %file.display(), "peers and clients find this node locked; `starling secret show` prints what others need");
     }
-    let (control, tracer) = (Handle::current(), exporter.tracer());
+    let control = Handle::current();
+    let tracer = exporter.tracer();
     let node = Node::new(settings, metrics, onnx, security, control, large_messages, tracer);
     let exports = exporter.tasks.clone();
     exporter.start(&node, &addresses.metrics);
@@ -223,7 +224,8 @@ async fn join(
     if node.settings.non_voting {
         non_voting_dir::mark_joined(&node.settings.data_dir);
     }
-    let (data_dir, places) = (node.settings.data_dir.clone(), node.settings.job_places.clone());
+    let data_dir = node.settings.data_dir.clone();
+    let places = node.settings.job_places.clone();
     tokio::task::spawn_blocking(move || {
         if let Err(error) = scratch::remove_leftovers(&data_dir) {
             tracing::warn!(%error, "temporary files of an earlier run cannot be removed");
@@ -261,7 +263,9 @@ async fn join(
     inference.reports().add_section(move |report| report.certificate = Some(certificate.report()));
     let gaps = cluster.events().watch_gaps();
     inference.reports().add_section(move |report| report.missing_history = gaps.borrow().open().to_string());
-    let (deciding, answering, drawing) = (inference.clone(), inference.clone(), inference.clone());
+    let deciding = inference.clone();
+    let answering = inference.clone();
+    let drawing = inference.clone();
     let listing = inference.clone();
     let counts = NodeCounts {
         decided: Arc::new(move || deciding.decisions_made()),

@@ -92,7 +92,8 @@ fn asked_for(names: &[String]) -> Result<Vec<Device>, StartupError> {
 
 /// Chooses the devices if the configuration names none, and returns the reasons for GPUs left out.
 fn usable(gpus: u32, try_gpu: impl Fn(Device) -> Result<(), String>) -> (Vec<Device>, Vec<String>) {
-    let (mut devices, mut reasons) = (Vec::new(), Vec::new());
+    let mut devices = Vec::new();
+    let mut reasons = Vec::new();
     for gpu in (0..gpus).map(Device::Cuda) {
         match try_gpu(gpu) {
             Ok(()) => devices.push(gpu),

@@ -92,7 +92,8 @@ impl NodeTls {
     /// and the file is read again until it is valid. This is necessary because a certificate and its key are
     /// two files, and because a change of permissions does not change a file's time.
     pub(super) async fn follow(mut self, security: Security) {
-        let (mut seen, mut warning) = (self.changed_at(), DailyWarning::default());
+        let mut seen = self.changed_at();
+        let mut warning = DailyWarning::default();
         loop {
             warning.warn(&self.health);
             tokio::time::sleep(LOOK_EVERY).await;

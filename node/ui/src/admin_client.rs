@@ -246,7 +246,8 @@ impl AdminApi {
 
     /// All resources of a kind, such as `Job`.
     pub(crate) async fn all_resources(&self, kind: &str) -> Result<Vec<Resource>, Status> {
-        let (mut all, mut after) = (Vec::new(), String::new());
+        let mut all = Vec::new();
+        let mut after = String::new();
         loop {
             let question = ListResourcesRequest { kind: kind.to_owned(), after, limit: 0, stale: true };
             let answer = self.list_resources(question).await?;
@@ -267,7 +268,8 @@ impl AdminApi {
     }
 
     pub(super) fn check(&self, call: &str) -> Result<(), Status> {
-        let (given, least) = (self.role, least_role(call).unwrap_or(Role::Admin));
+        let given = self.role;
+        let least = least_role(call).unwrap_or(Role::Admin);
         if given < least { Err(AuthError::RoleTooSmall { given, least }.into()) } else { Ok(()) }
     }
 }
@@ -360,7 +362,8 @@ mod tests {
 
     #[tokio::test]
     async fn everybody_gets_the_same_answer_until_it_is_old() {
-        let (shared, lasts) = (LastAnswer::default(), LEADER_ANSWER_LASTS);
+        let shared = LastAnswer::default();
+        let lasts = LEADER_ANSWER_LASTS;
         assert_eq!(*shared.newest(lasts, ready(Ok(Response::new(1)))).await.unwrap(), 1);
         assert_eq!(*shared.newest(lasts, pending()).await.unwrap(), 1);
         let answer = Ok(Arc::new(1));

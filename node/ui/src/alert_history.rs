@@ -134,7 +134,8 @@ pub(super) async fn gather(api: &AdminApi, alert: &Resource) -> Result<AlertHist
         return Ok(known);
     }
     // The log index that made the alert is its uid.
-    let (kind, name) = ("Alert".to_owned(), alert.name.clone());
+    let kind = "Alert".to_owned();
+    let name = alert.name.clone();
     let (changes, _) = newest_details(api, kind, name, alert.uid, CHANGES_MAX).await?;
     let history: AlertHistory = match changes.last() {
         Some(oldest) => Arc::new(with_answers(api, &changes, oldest.log_index).await?),
@@ -153,7 +154,8 @@ async fn with_answers(
     changes: &[ResourceChange],
     after: u64,
 ) -> Result<Vec<AlertChange>, Status> {
-    let (kind, name) = ("Contact".to_owned(), String::new());
+    let kind = "Contact".to_owned();
+    let name = String::new();
     let (answers, is_whole) = newest_details(api, kind, name, after, ANSWERS_MAX).await?;
     let known_from = match answers.last() {
         _ if is_whole => 0,
@@ -186,7 +188,8 @@ async fn newest_details(
     let mut request = with_caller(&api.auth, question);
     request.set_timeout(SEARCH_MAX);
     let mut changes = Resources::watch_resources(&api.service, request).await?.into_inner();
-    let (mut details, mut seen) = (Vec::new(), 0);
+    let mut details = Vec::new();
+    let mut seen = 0;
     while let Some(change) = changes.next().await {
         match change {
             // Older changes are not all there, as after a search that has run out of time.
@@ -266,7 +269,8 @@ mod tests {
 
     #[test]
     fn a_history_is_known_until_the_alert_changes() {
-        let (histories, history) = (AlertHistoryCache::default(), AlertHistory::default());
+        let histories = AlertHistoryCache::default();
+        let history = AlertHistory::default();
         let alert = Resource { name: "errors".to_owned(), revision: 7, ..Resource::default() };
         histories.remember(&alert, &history);
         assert_eq!(histories.find(&alert), Some(history));

@@ -131,7 +131,8 @@ impl<T: Send + Sync + 'static> BackgroundCalls<T> {
                 let result = call.await.map(Arc::new);
                 sender.send_replace(Some((Instant::now(), Timestamp::now(), result)));
             });
-            let (since, asked) = (Timestamp::now(), Instant::now());
+            let since = Timestamp::now();
+            let asked = Instant::now();
             Call { since, asked, was_shown: false, outcome, _task: AbortOnDropHandle::new(task) }
         });
         known.asked = Instant::now();
@@ -204,7 +205,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_page_does_not_wait_for_a_slow_call_and_an_error_is_tried_again() {
-        let (calls, (sender, receiver)) = (BackgroundCalls::default(), oneshot::channel());
+        let calls = BackgroundCalls::default();
+        let (sender, receiver) = oneshot::channel();
         let slow = async { receiver.await.map_err(|_| Status::aborted("dropped")) };
         assert!(matches!(calls.progress("slow".to_owned(), slow).await, CallProgress::Running { .. }));
         assert_eq!(sender.send(7), Ok(()));

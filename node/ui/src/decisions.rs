@@ -85,7 +85,8 @@ async fn gather(api: &AdminApi, id: String, wants_record: bool) -> Result<Decide
 /// With the time of the request, the search leaves out most of the inference log.
 fn question_of(columns: &str, model: &str, decision: &Decision, arrived_unix_us: Option<u64>) -> String {
     let time = arrived_unix_us.map(|arrived| {
-        let (from, until) = (arrived.saturating_sub(AROUND_US), arrived.saturating_add(AROUND_US));
+        let from = arrived.saturating_sub(AROUND_US);
+        let until = arrived.saturating_add(AROUND_US);
         format!(" AND time BETWEEN to_timestamp_micros({from}) AND to_timestamp_micros({until})")
     });
     let time = time.unwrap_or_default();

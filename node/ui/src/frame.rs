@@ -131,7 +131,8 @@ pub(super) async fn on_control(State(control): State<Handle>, request: Request, 
 
 pub(super) async fn surround(State(frame): State<UiState>, request: Request, next: Next) -> Response {
     let visit = frame.visit(&request);
-    let (view, is_reading) = (visit.view.clone(), request.method().is_safe());
+    let view = visit.view.clone();
+    let is_reading = request.method().is_safe();
     let answer = match with_form(request, frame.node.settings.header_read_timeout).await {
         Ok(mut request) => {
             request.extensions_mut().insert(visit);

@@ -213,7 +213,9 @@ async fn gather(api: &AdminApi, name: String, span_s: u64) -> Result<Job, Status
     } else {
         None
     };
-    let (runs, revision, document) = (RunView::recent(&job), job.revision, job.document.clone());
+    let runs = RunView::recent(&job);
+    let revision = job.revision;
+    let document = job.document.clone();
     let missing_dates = RunView::missing_dates(&job);
     Ok(Job {
         resource: ResourceRow::of(job, JOBS.plural),
@@ -254,7 +256,8 @@ fn show(job: &Job, view: &PageContext) -> Markup {
 
 /// Describes the job in a line, with a link to its model.
 fn summary(job: &Job, view: &PageContext) -> Markup {
-    let (summary, spec) = (&job.resource.summary, job.spec.as_ref());
+    let summary = &job.resource.summary;
+    let spec = job.spec.as_ref();
     let after_model = spec.and_then(|spec| Some((&spec.model, summary.strip_prefix(&spec.model)?)));
     html! {
         @match after_model {
@@ -267,7 +270,8 @@ fn summary(job: &Job, view: &PageContext) -> Markup {
 /// Says how many messages of a stream could not be answered, and where they lie.
 fn dead_letters(spec: &Spec, seen: &RunView) -> Markup {
     let sum = |of: fn(&StreamReport) -> u64| job_parts::streams(seen).map(of).sum::<u64>();
-    let (messages, dead) = (sum(|stream| stream.messages), sum(|stream| stream.dead));
+    let messages = sum(|stream| stream.messages);
+    let dead = sum(|stream| stream.dead);
     html! {
         @if dead > 0 {
             section {

@@ -150,7 +150,8 @@ pub(super) fn section(job: &str, seen: &RunView, view: &PageContext) -> Markup {
 
 /// How far the run is, in large numbers.
 fn progress(seen: &RunView, view: &PageContext) -> Markup {
-    let (rows, bad) = (seen.rows(), seen.bad_rows());
+    let rows = seen.rows();
+    let bad = seen.bad_rows();
     let expected = seen.run.expected_rows.filter(|expected| *expected > 0);
     if expected.is_none() && rows + bad == 0 {
         return html! {};

@@ -101,7 +101,8 @@ fn bottom(view: &PageContext) -> Markup {
 
 /// Offers times in UTC, or in the zone of the node.
 fn times(view: &PageContext) -> Markup {
-    let (shown, own) = (zone_name(&view.zone), own_zone());
+    let shown = zone_name(&view.zone);
+    let own = own_zone();
     let other = if shown == "UTC" { zone_name(&own) } else { "UTC" };
     html! {
         form method="post" action=(view.link(&["preferences"])) {

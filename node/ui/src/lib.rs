@@ -163,8 +163,10 @@ mod tests {
 
     /// A node that has not joined a cluster.
     pub(crate) fn node_alone() -> Arc<Node> {
-        let (settings, metrics) = (resolve(&RawSettings::default()).unwrap(), Metrics::new().unwrap());
-        let (onnx, here) = (EngineContext::find_and_load().unwrap(), tokio::runtime::Handle::current());
+        let settings = resolve(&RawSettings::default()).unwrap();
+        let metrics = Metrics::new().unwrap();
+        let onnx = EngineContext::find_and_load().unwrap();
+        let here = tokio::runtime::Handle::current();
         Node::new(settings, metrics, onnx, Security::new(false, false), here.clone(), here, None)
     }
 

@@ -80,7 +80,8 @@ const COLUMNS: [ColumnDef<ModelRow>; 7] = [
 impl From<&Route> for ModelRow {
     fn from(route: &Route) -> Self {
         let sum = |part: fn(&VersionTraffic) -> u64| route.traffic.iter().map(part).sum::<u64>();
-        let (requests, errors) = (sum(|traffic| traffic.requests), sum(|traffic| traffic.errors));
+        let requests = sum(|traffic| traffic.requests);
+        let errors = sum(|traffic| traffic.errors);
         let weights = route.weights.iter().filter(|weighted| weighted.weight_ppm > 0);
         // Latencies of several epochs cannot be added, so the newest is shown.
         let p99 = route.traffic.iter().map(|traffic| traffic.latency_p99_us).rfind(|micros| *micros > 0.0);
@@ -133,7 +134,8 @@ fn answered_by(weights: &[(String, u32)]) -> Markup {
 async fn gather(api: &AdminApi) -> Result<Vec<ModelRow>, Status> {
     let (models, routes, signals) =
         tokio::join!(api.all_models(), api.list_routes(), api.signals_of_models());
-    let (models, routes) = (models?, routes?);
+    let models = models?;
+    let routes = routes?;
     let mut routed: BTreeMap<&str, ModelRow> =
         routes.routes.iter().map(|route| (route.model.as_str(), ModelRow::from(route))).collect();
     let model = |known: &admin::Model| {

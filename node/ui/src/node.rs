@@ -105,7 +105,8 @@ async fn gather(api: &AdminApi, view: &PageContext, node_id: u64) -> Result<Node
     let node = api.list_nodes(known.clone()).await?.nodes.into_iter().find(|node| node.node_id == node_id);
     let node =
         node.ok_or_else(|| Status::not_found(format!("Node {node_id} is not a member of the cluster")))?;
-    let (about, span_s) = (Some(About::NodeId(node_id)), TimeRange::of(view).seconds);
+    let about = Some(About::NodeId(node_id));
+    let span_s = TimeRange::of(view).seconds;
     let series = SeriesRequest { about, span_s, ..SeriesRequest::default() };
     let (series, versions, log) =
         tokio::join!(api.series(series), api.list_versions(known), logs::gather(api, view, Some(node_id)));
@@ -242,7 +243,8 @@ pub(super) async fn remove(
     } else {
         (format!("Node {node_id} is being removed"), "Wait for the result", request)
     };
-    let (view, id) = (&visit.view, node_id.to_string());
+    let view = &visit.view;
+    let id = node_id.to_string();
     let content = html! {
         section {
             h1 { (title) }

@@ -72,7 +72,8 @@ impl Axis {
             let step = round_up((high - low) / 2.0);
             ((low / step).floor() * step, (high / step).ceil() * step)
         };
-        let (low, high) = (low.max(*range.start()), high.min(*range.end()));
+        let low = low.max(*range.start());
+        let high = high.min(*range.end());
         let high = if high > low { high } else { (low + 1.0).min(*range.end()) };
         let low = if high > low { low } else { (high - 1.0).max(*range.start()) };
         let digits = match high - low {
@@ -182,7 +183,8 @@ impl Plot<'_> {
         let x = |at: Timestamp| 100.0 * at.duration_since(self.from).as_secs_f64() / seconds / last as f64;
         // A change before the first value or after the last is marked at the edge.
         let x = |at: Timestamp| x(at).clamp(0.0, 100.0);
-        let (high, middle) = (label(axis.high), label((axis.low + axis.high) / 2.0));
+        let high = label(axis.high);
+        let middle = label((axis.low + axis.high) / 2.0);
         // Above the highest limit there is no room for its words.
         let limit_dy = |limit: f64| if axis.y(limit) < 15.0 { 14.0 } else { -5.0 };
         let mut covered =
@@ -280,7 +282,8 @@ fn percent(share: f64) -> String {
 /// value keep long lists small.
 pub(crate) fn sparkline(values: &[f64]) -> Markup {
     let axis = Axis::of(values.iter().copied().filter(|value| value.is_finite()), true, &UNBOUNDED);
-    let (mut path, mut before) = (String::new(), None);
+    let mut path = String::new();
+    let mut before = None;
     for (index, value) in values.iter().enumerate() {
         let y = value.is_finite().then(|| (axis.y(*value) * SPARK_HEIGHT / 100.0).round() as i64);
         match (before, y) {
@@ -348,7 +351,8 @@ mod tests {
     fn a_plot_says_its_numbers_limits_and_changes() {
         let from = "2026-12-22T13:32:00Z".parse::<Timestamp>().unwrap();
         let step = SignedDuration::from_mins(15);
-        let (old, new) = ([Some(0.0), Some(0.0), None, None, None], [None, None, Some(2.5), None, Some(2.3)]);
+        let old = [Some(0.0), Some(0.0), None, None, None];
+        let new = [None, None, Some(2.5), None, Some(2.3)];
         let plot = Plot {
             title: "Failed",
             sentence: "Failed requests of <b>&\"",

@@ -60,7 +60,8 @@ pub(super) fn place<'a>(
         } else {
             text.to_owned()
         };
-        let (line, is_left_of_line) = (x * WIDTH_MIN_PX / 100.0, x > 50.0);
+        let line = x * WIDTH_MIN_PX / 100.0;
+        let is_left_of_line = x > 50.0;
         let left = if is_left_of_line { line - width(&text) } else { line };
         let mut rows =
             BASELINES_PX.into_iter().map(|baseline| LabelBox { left, right: left + width(&text), baseline });

@@ -199,7 +199,8 @@ mod tests {
     #[test]
     fn a_resource_is_shown_with_what_its_controller_says() {
         let declared = |name: &str, status: &str| {
-            let (name, status) = (name.to_owned(), status.to_owned());
+            let name = name.to_owned();
+            let status = status.to_owned();
             ResourceRow::of(admin::Resource { name, status, ..admin::Resource::default() }, ALERTS.plural)
         };
         let firing = r#"{"state":"firing","since":"2026-12-22T14:18:00Z","reason":"model <b>eta"}"#;

@@ -108,7 +108,8 @@ impl RolloutRow {
 
 impl From<admin::Rollout> for RolloutRow {
     fn from(rollout: admin::Rollout) -> Self {
-        let (phase, ending) = (rollout.phase(), rollout.ending());
+        let phase = rollout.phase();
+        let ending = rollout.ending();
         let spec = rollout.spec.unwrap_or_default();
         Self {
             name: rollout.name,
@@ -153,7 +154,8 @@ fn mark_waiting(rollouts: &mut [RolloutRow], findings: &[Finding]) {
         waiting.map(|finding| (finding.name.as_str(), &finding.why)).collect();
     for rollout in rollouts.iter_mut().filter(|rollout| rollout.phase == RolloutPhase::Running) {
         if let Some(why) = waiting.get(rollout.name.as_str()) {
-            (rollout.needs_person, rollout.why) = (true, (*why).clone());
+            rollout.needs_person = true;
+            rollout.why = (*why).clone();
         }
     }
 }

@@ -41,7 +41,8 @@ pub(super) async fn page(
     headers: HeaderMap,
 ) -> Response {
     let view = &visit.view;
-    let (code, back) = (view.parameter("code"), view.parameter("back"));
+    let code = view.parameter("code");
+    let back = view.parameter("back");
     let refusal = match code {
         "" => "",
         // Otherwise a link on another site could sign somebody in as another person.

@@ -137,7 +137,8 @@ fn head(title: &str, class: &str, orders: bool, view: &PageContext) -> Markup {
     if title.is_empty() {
         return html! { td class=[class] {} };
     }
-    let (rising, falling) = (title.to_owned(), format!("-{title}"));
+    let rising = title.to_owned();
+    let falling = format!("-{title}");
     let (sorted, arrow, next) = match view.parameter("sort") {
         sort if orders && sort == rising => (Some("ascending"), " ↑", &falling),
         sort if orders && sort == falling => (Some("descending"), " ↓", &rising),

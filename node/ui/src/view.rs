@@ -44,7 +44,9 @@ pub(crate) struct PageContext {
 
 impl PageContext {
     pub(super) fn of<B>(request: &Request<B>) -> Self {
-        let (uri, headers, extensions) = (request.uri(), request.headers(), request.extensions());
+        let uri = request.uri();
+        let headers = request.headers();
+        let extensions = request.extensions();
         let who = extensions.get::<AuthContext>().map(|auth| auth.principal.as_str().replacen(':', " ", 1));
         let role = extensions.get::<Role>().copied().unwrap_or(Role::Anyone);
         let below = |path: &str| path.strip_prefix("/ui/").unwrap_or_default().to_owned();
@@ -119,7 +121,8 @@ impl PageContext {
 
     /// The formats are for today, for this year and for others.
     fn time_in(&self, at: Timestamp, [today, this_year, other]: [&str; 3]) -> Markup {
-        let (then, now) = (at.to_zoned(self.zone.clone()), self.now.to_zoned(self.zone.clone()));
+        let then = at.to_zoned(self.zone.clone());
+        let now = self.now.to_zoned(self.zone.clone());
         let format = match (then.date() == now.date(), then.year() == now.year()) {
             (true, _) => today,
             (false, true) => this_year,

@@ -34,8 +34,8 @@ pub(super) async fn for_alerts(
     let reference = reference.map(parse).transpose()?;
     let ignored = reference.as_ref().map(DriftReference::ignored).unwrap_or_default();
     let logged = LoggedRows { model: &recording.model, condition: None, outputs, ignored: &ignored, query };
-    let (before, now) =
-        (SqlPeriod::between(default_reach(ALERT_LAST), ALERT_LAST), SqlPeriod::last(ALERT_LAST));
+    let before = SqlPeriod::between(default_reach(ALERT_LAST), ALERT_LAST);
+    let now = SqlPeriod::last(ALERT_LAST);
     let or_empty = |report| match report {
         Err(ScoringError::TooFewRows(_)) => Ok(DriftReport::default()),
         other => other.map_err(|error| RowsError::Refused(error.to_string())),

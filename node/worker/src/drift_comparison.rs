@@ -305,14 +305,14 @@ where
                 text.strip_suffix("_text") == Some(binary) || binary.strip_suffix("_binary") == Some(text)
             };
             let twin = all.iter().find(|(name, is_binary)| !is_binary && is_twin(name)).map(|(name, _)| name);
-            let (bytes, texts) =
-                (quoted(binary), twin.map_or_else(|| "NULL".to_owned(), |text| quoted(text)));
+            let bytes = quoted(binary);
+            let texts = twin.map_or_else(|| "NULL".to_owned(), |text| quoted(text));
             let as_bytes = format!("coalesce({bytes}, CAST({texts} AS BYTEA))");
             let as_texts = format!("coalesce({texts}, TRY_CAST({bytes} AS VARCHAR))");
             let counts = [&as_bytes, &as_texts].map(|values| format!("count({values})"));
             let [present, of_texts] = self.numbers([&counts[0], &counts[1]], &format!("({select})")).await?;
-            let (has_files, name) =
-                (2.0 * of_texts <= present, twin.filter(|it| it.len() < binary.len()).unwrap_or(binary));
+            let has_files = 2.0 * of_texts <= present;
+            let name = twin.filter(|it| it.len() < binary.len()).unwrap_or(binary);
             columns.retain(|(_, name, _)| name != binary && Some(name) != twin);
             columns.push((if has_files { as_bytes } else { as_texts }, name.clone(), has_files));
         }
@@ -399,7 +399,8 @@ where
                 format!("SELECT {wildcards} FROM {table}")
             }
         };
-        let (all, few) = (at_most(ROWS_MAX), at_most(FILE_ROWS_MAX));
+        let all = at_most(ROWS_MAX);
+        let few = at_most(FILE_ROWS_MAX);
         if selected.columns.is_empty() {
             selected.columns = self.columns(&few).await?;
         }
@@ -492,7 +493,8 @@ pub fn require_columns<'a>(
 /// Whether a column of the inference log may be this column of the reference. The log may spell its name differently, and
 /// appends the type if an earlier version had an input of the same name with another type.
 fn is_logged_as(logged: &str, name: &str, reference: &DriftReference) -> bool {
-    let ((input, element), (logged_input, logged_element)) = (split_element(name), split_element(logged));
+    let (input, element) = split_element(name);
+    let (logged_input, logged_element) = split_element(logged);
     let is_type = |word: &str| {
         ["text", "boolean", "int", "float", "binary"].iter().any(|start| word.starts_with(start))
     };

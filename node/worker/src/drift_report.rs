@@ -66,7 +66,9 @@ pub fn summarize(feature: &Feature, bins: usize, is_categorical: bool) -> Refere
         Kind::Embedding => (ColumnKind::Embedding, &[][..], bins.min(embedding::BINS)),
     };
     let mut whole = ReferenceColumn::default().with_vocabulary(vocabulary);
-    (whole.kind, whole.count, whole.missing) = (Some(kind), *count, feature.missing);
+    whole.kind = Some(kind);
+    whole.count = *count;
+    whole.missing = feature.missing;
     whole.mean = vectors.summary().map(StoredMean::new);
     for (name, values) in by_name {
         whole.measurements.insert(name.clone(), column(Summary::of(values, bins), values.count(), 0));
@@ -193,8 +195,8 @@ impl DriftReport {
         if baseline.missing + current.missing > 0 {
             let mut named = BTreeMap::from([PRESENT, MISSING].map(|name| (name.to_owned(), 0)));
             named.extend(presence(baseline.count, baseline.missing));
-            let (summary, rows) =
-                (Summary::Categories { named, other: 0 }, baseline.count + baseline.missing);
+            let summary = Summary::Categories { named, other: 0 };
+            let rows = baseline.count + baseline.missing;
             let baseline = ReferenceColumn::new(summary, rows, 0, baseline.source.clone());
             let current = ColumnValues::Categories(presence(present, current.missing));
             self.columns.extend(compare(
@@ -282,8 +284,10 @@ impl ComparedColumn {
             DriftMethod::MeanDistance => "distance of the means",
             DriftMethod::OtherLength => "other length of the vectors",
         };
-        let (drifted, measure, score, p_value) =
-            (drift.has_drifted, measure.to_owned(), drift.score, drift.p_value);
+        let drifted = drift.has_drifted;
+        let measure = measure.to_owned();
+        let score = drift.score;
+        let p_value = drift.p_value;
         let mut wire = ColumnDrift {
             name,
             source,
@@ -300,7 +304,8 @@ impl ComparedColumn {
         match shares {
             None => {}
             Some(BinShares::Numbers { low, high, bins }) => {
-                (wire.low, wire.high) = (low, high);
+                wire.low = low;
+                wire.high = high;
                 wire.bins = bins.into_iter().map(|bin| share(None, bin)).collect();
             }
             Some(BinShares::Categories { named, other }) => {

@@ -61,7 +61,9 @@ pub(super) async fn take_out(piece: &Path, name: &str, which: RowFilter) -> Resu
         }
         None => Vec::new(),
     };
-    let (mut matches, mut erased, mut waiting) = (matches.into_iter(), 0, 0);
+    let mut matches = matches.into_iter();
+    let mut erased = 0;
+    let mut waiting = 0;
     journal::erase(piece, |entry| {
         let Some((_, rows)) = table_of(entry).filter(|(table, _)| table == name) else { return false };
         let matching = matches.by_ref().take(rows).filter(|matches| *matches).count();

@@ -179,8 +179,9 @@ pub(super) fn table_of(entry: &starling_proto::record::Entry) -> Option<(String,
 /// Returns the rows in a piece of the journal, by table.
 pub(super) fn read(piece: &Path) -> Result<BTreeMap<String, InferenceLogRows>, RowsError> {
     let content = std::fs::read(piece)?.into();
-    let (mut by_model, mut shadows, mut rewards) =
-        (BTreeMap::<_, Vec<LoggedRequest>>::new(), Vec::new(), Vec::new());
+    let mut by_model = BTreeMap::<_, Vec<LoggedRequest>>::new();
+    let mut shadows = Vec::new();
+    let mut rewards = Vec::new();
     let mut labels = BTreeMap::<_, Vec<LoggedLabel>>::new();
     for entry in journal::read(&content).filter_map(|entry| entry.entry) {
         match entry {

@@ -48,7 +48,8 @@ impl JobLog {
             .iter()
             .filter(|field| columns.contains(field.name()))
             .try_for_each(require_loggable)?;
-        let (to_drop, to_hash) = (names::NameSet::new(&capture.drop), names::NameSet::new(&capture.hash));
+        let to_drop = names::NameSet::new(&capture.drop);
+        let to_hash = names::NameSet::new(&capture.hash);
         let hides = |(input, feed): &(&ColumnSpec, &InputColumns)| {
             let matrix = signature.matrix.as_ref().filter(|matrix| matrix.input.name == input.name);
             let parts = feed.columns().iter().chain(matrix.iter().flat_map(|matrix| &matrix.columns));

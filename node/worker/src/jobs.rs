@@ -154,7 +154,9 @@ impl BatchJob {
         warnings: &[Reason],
     ) -> Result<TaskOutput, Failure> {
         plan.target = if request.has_older_nodes { None } else { self.target.to_plan(types) };
-        let (parts, rows, has_target) = (plan.parts() as u32, plan.rows(), plan.target.is_some());
+        let parts = plan.parts() as u32;
+        let rows = plan.rows();
+        let has_target = plan.target.is_some();
         let warnings =
             self.target.warning().map(str::to_owned).into_iter().chain(warnings.iter().map(logged));
         let mut warning = Vec::from_iter(warnings).join(". Also, ");
@@ -173,7 +175,9 @@ impl BatchJob {
         let model = Arc::new(model.map_err(|why| Failure(Permanent(why)))?);
         let _ = self.model.set(Arc::clone(&model));
         let pipeline = Pipeline { model, options: mapping_options(job) };
-        let (filter, query, csv) = (job.filter.clone(), job.query.clone(), csv.clone());
+        let filter = job.filter.clone();
+        let query = job.query.clone();
+        let csv = csv.clone();
         let all = pipeline.selection(job.from.all(), &job.text);
         Ok((pipeline, Selection { filter, query, csv, keeps_texts: target.is_of_texts(), ..all }))
     }
@@ -220,7 +224,8 @@ fn job_of(request: &WorkerRequest) -> Result<Job, Failure> {
 
 /// Scores messages until the node ends this process.
 async fn consume(request: &WorkerRequest, node: u64) -> Result<TaskOutput, Failure> {
-    let (job, group) = (job_of(request)?, format!("starling-{}", request.job));
+    let job = job_of(request)?;
+    let group = format!("starling-{}", request.job);
     // With the same transactional id, the next process on this node ends the transactions that this one leaves open.
     let writer = format!("{group}-{node}");
     let model = ModelLocation::cluster(
@@ -230,7 +235,8 @@ async fn consume(request: &WorkerRequest, node: u64) -> Result<TaskOutput, Failu
         job.on_outage.unwrap_or(OnOutage::Wait),
     )
     .await?;
-    let (options, parameters) = (mapping_options(&job), job.call_options().request_parameters());
+    let options = mapping_options(&job);
+    let parameters = job.call_options().request_parameters();
     let mut credentials = CredentialFiles::of(request.config.kafka_properties.as_deref());
     let mut properties = stream::properties(request.config.kafka_properties.as_deref())?;
     // All jobs of the node share the file with properties. Two jobs in one group would share their messages.
@@ -315,7 +321,8 @@ async fn open_model(request: &WorkerRequest, threads: usize) -> Result<LocalScor
             registered: request.signature.clone().map(Arc::new),
             ..EngineOptions::default()
         };
-        let (model, server) = (job_of(request)?.model, request.config.server.clone());
+        let model = job_of(request)?.model;
+        let server = request.config.server.clone();
         let remote = Some(RemoteAccess { model, server, secret_file: None });
         match LocalScorer::open(
             ModelFile { remote, ..ModelFile::at(&request.model) },
@@ -358,7 +365,10 @@ async fn plan_run(
     let (pipeline, mut selection) = batch.open(request, threads()).await?;
     if storage::is_in_database(&selection.from[0]) {
         match sink::stage_input(&batch.target, &batch.run, &selection).await? {
-            Some(address) => (selection.from, selection.query) = (vec![address], None),
+            Some(address) => {
+                selection.from = vec![address];
+                selection.query = None;
+            }
             None => return batch.planned(request, Plan::of_database(), String::new(), None, &[]),
         }
     }
@@ -443,8 +453,8 @@ async fn calibrate(
     let mut rows = CALIBRATION_ROWS;
     loop {
         let selection = Selection { limit: Some(rows), ..selection.clone() };
-        let (source, discarded) =
-            (planner.open(&selection).await?, Arc::new(Quarantine::new(None, u64::MAX)));
+        let source = planner.open(&selection).await?;
+        let discarded = Arc::new(Quarantine::new(None, u64::MAX));
         let scorer = pipeline.scorer(&source, &LookedUpColumns::default(), &discarded)?;
         let started = Instant::now();
         let mut calibration = Calibration::default();
@@ -500,7 +510,8 @@ async fn score_piece(
         async |from: u64| Source::open_part(plan, part, from..end, &selection, Arc::clone(&unread)).await;
     let mut source = open(from).await?;
     let mut scorer = pipeline.scorer(&source, &LookedUpColumns::default(), &quarantine)?;
-    let (inputs, mapping) = (pipeline.model.inputs(), &scorer.mapping);
+    let inputs = pipeline.model.inputs();
+    let mapping = &scorer.mapping;
     let types = match plan.target.as_ref().and_then(|target| target.types.clone()) {
         Some(types) => Arc::new(types),
         None if plan.is_of_database() && request.has_output_types => {
@@ -522,7 +533,8 @@ async fn score_piece(
         }
         _ => None,
     };
-    (scorer.watch, scorer.log) = (watch, log.clone().map(|log| log as _));
+    scorer.watch = watch;
+    scorer.log = log.clone().map(|log| log as _);
     if is_poison_row {
         quarantine_all(source.with_types(Arc::clone(&types)), &scorer, "the process that scored it died")
             .await?;
@@ -530,7 +542,8 @@ async fn score_piece(
     }
     let source = source.with_types(Arc::clone(&types));
     let reported = Instant::now();
-    let (kept, of_input) = (scorer.mapping.kept.len(), scorer.mapping.kept.clone());
+    let kept = scorer.mapping.kept.len();
+    let of_input = scorer.mapping.kept.clone();
     let named = |error: RowsError| {
         error.naming_column(|column| batch.job.keep.is_none() && of_input.contains(column))
     };

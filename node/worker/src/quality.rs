@@ -113,7 +113,8 @@ impl ModelLoader for Versions {
         let required = other.iter().flat_map(|other| &other.inputs).filter(|input| !input.optional);
         let required = required.map(|input| (input.name.clone(), i64::MIN));
         let sent_inputs = Vec::from_iter(required.chain(self.comparison.new_inputs.iter().cloned()));
-        let (model, named_matrices) = (Arc::new(model).for_replay(), Vec::from_iter(named_matrix));
+        let model = Arc::new(model).for_replay();
+        let named_matrices = Vec::from_iter(named_matrix);
         Ok(ReplayedModel {
             versions: vec![Arc::clone(&model)],
             model,

@@ -56,7 +56,8 @@ fn outputs(version: &CheckedVersion, stable: &CheckedVersion) -> Result<RowOutpu
     let specs = |tensors: &[CheckedTensor]| -> Result<Vec<ColumnSpec>, String> {
         tensors.iter().map(|one| table_request::spec(&one.name, &one.datatype, &one.shape)).collect()
     };
-    let (inputs, outputs) = (specs(&version.inputs)?, specs(&version.outputs)?);
+    let inputs = specs(&version.inputs)?;
+    let outputs = specs(&version.outputs)?;
     let tensor = |(spec, own): (&ColumnSpec, &CheckedTensor)| {
         let mut tried = std::iter::once(own).chain(&stable.outputs);
         let tried = tried.find(|one| one.name == own.name && one.trial_shape.is_some());

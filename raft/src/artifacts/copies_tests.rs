@@ -155,7 +155,8 @@ fn connect(nodes: &[&Node]) {
     for node in nodes {
         let identity = PeerIdentity { cluster_id: ClusterId::new(Uuid::from_u128(1)), node_id: node.node_id };
         let applied = AppliedState { index: LogIndex::new(0), state: Arc::default() };
-        let (live_peers, applied) = (watch::channel(live.clone()).1, watch::channel(applied).1);
+        let live_peers = watch::channel(live.clone()).1;
+        let applied = watch::channel(applied).1;
         let peers = Peers::new(identity, PeerTls::default(), live_peers, applied);
         let voters = nodes.iter().map(|node| node.node_id).collect();
         node.store.connect(Arc::new(Mates { peers, voters }));
@@ -223,7 +224,9 @@ async fn an_upload_is_there_under_its_digest_and_bad_ones_leave_nothing() {
 
 #[tokio::test]
 async fn ranges_come_from_several_peers_and_concurrent_calls_share_one_transfer() {
-    let (first, second, third) = (start(1000, None).await, start(1001, None).await, start(1002, None).await);
+    let first = start(1000, None).await;
+    let second = start(1001, None).await;
+    let third = start(1002, None).await;
     connect(&[&first, &second, &third]);
     first.push().await;
     second.push().await;
@@ -237,7 +240,9 @@ async fn ranges_come_from_several_peers_and_concurrent_calls_share_one_transfer(
 
 #[tokio::test]
 async fn wrong_bytes_of_one_peer_are_found_out_and_another_is_used() {
-    let (corrupt, good, third) = (start(1000, None).await, start(1001, None).await, start(1002, None).await);
+    let corrupt = start(1000, None).await;
+    let good = start(1001, None).await;
+    let third = start(1002, None).await;
     connect(&[&corrupt, &good, &third]);
     corrupt.push().await;
     corrupt.corrupt();
@@ -248,7 +253,8 @@ async fn wrong_bytes_of_one_peer_are_found_out_and_another_is_used() {
 
 #[tokio::test]
 async fn a_file_that_rotted_here_is_found_out_and_fetched_anew_or_said_to_be_damaged() {
-    let (first, second) = (start(1000, None).await, start(1001, None).await);
+    let first = start(1000, None).await;
+    let second = start(1001, None).await;
     connect(&[&first, &second]);
     first.push().await;
     second.ensure().await.unwrap();
@@ -279,7 +285,8 @@ async fn an_artifact_for_which_the_disk_has_no_room_is_refused_before_it_comes()
 
 #[tokio::test]
 async fn wrong_bytes_alone_are_never_accepted() {
-    let (corrupt, second) = (start(1000, None).await, start(1001, None).await);
+    let corrupt = start(1000, None).await;
+    let second = start(1001, None).await;
     connect(&[&corrupt, &second]);
     corrupt.push().await;
     corrupt.corrupt();
@@ -291,7 +298,9 @@ async fn wrong_bytes_alone_are_never_accepted() {
 
 #[tokio::test]
 async fn a_transfer_goes_on_where_a_peer_broke_off() {
-    let (dying, good, third) = (start(1000, Some(2)).await, start(1001, None).await, start(1002, None).await);
+    let dying = start(1000, Some(2)).await;
+    let good = start(1001, None).await;
+    let third = start(1002, None).await;
     connect(&[&dying, &good, &third]);
     dying.push().await;
     good.push().await;
@@ -304,7 +313,8 @@ async fn a_transfer_goes_on_where_a_peer_broke_off() {
 
 #[tokio::test]
 async fn a_peer_that_comes_later_is_waited_for() {
-    let (first, second) = (start(1000, None).await, start(1001, None).await);
+    let first = start(1000, None).await;
+    let second = start(1001, None).await;
     connect(&[&first, &second]);
     let (fetched, ()) = tokio::join!(second.ensure(), async {
         // The first node was asked and had nothing.
@@ -316,7 +326,9 @@ async fn a_peer_that_comes_later_is_waited_for() {
 
 #[tokio::test]
 async fn a_majority_of_voters_is_enough_and_less_is_not() {
-    let (first, second, third) = (start(1000, None).await, start(1001, None).await, start(1002, None).await);
+    let first = start(1000, None).await;
+    let second = start(1001, None).await;
+    let third = start(1002, None).await;
     connect(&[&first, &second, &third]);
     first.push().await;
     third.server.abort();
@@ -332,7 +344,9 @@ async fn a_majority_of_voters_is_enough_and_less_is_not() {
 
 #[tokio::test]
 async fn voters_that_are_silent_are_given_up_long_before_a_copy_that_takes_its_time() {
-    let (first, second, third) = (start(1000, None).await, start(1001, None).await, start(1002, None).await);
+    let first = start(1000, None).await;
+    let second = start(1001, None).await;
+    let third = start(1002, None).await;
     connect(&[&first, &second, &third]);
     first.push().await;
     third.server.abort();

@@ -63,7 +63,8 @@ impl LocalStore {
         fs::create_dir_all(&incoming)?;
         fs::create_dir_all(&unpacked)?;
         sync_folder(root)?;
-        let (registered, taking_room) = (Mutex::default(), Mutex::default());
+        let registered = Mutex::default();
+        let taking_room = Mutex::default();
         let shelf = Self { whole, incoming, unpacked, damaged, registered, taking_room };
         shelf.delete_stray_folders()?;
         Ok(shelf)

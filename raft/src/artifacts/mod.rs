@@ -345,7 +345,8 @@ impl ArtifactStore {
         }
         let (tell, transfer) = watch::channel(None);
         transfers.insert(wanted.digest, transfer.clone());
-        let (store, artifact_peers) = (self.clone(), artifact_peers.clone());
+        let store = self.clone();
+        let artifact_peers = artifact_peers.clone();
         tokio::spawn(async move {
             let ending = EndOfTransfer { inner: &store.inner, digest: wanted.digest };
             let digest = wanted.digest;

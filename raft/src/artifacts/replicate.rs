@@ -29,7 +29,8 @@ pub(super) async fn replicate(
     deadline: Instant,
     silence_max: Duration,
 ) -> Result<(), ArtifactError> {
-    let (own, voters) = (artifact_peers.this_node(), artifact_peers.voters());
+    let own = artifact_peers.this_node();
+    let voters = artifact_peers.voters();
     let needed = voters.len() / 2 + 1;
     let mut holders = usize::from(voters.contains(&own));
     if !voters.is_empty() && holders >= needed {

@@ -71,8 +71,8 @@ pub(super) async fn held_by_none_of(
     let mut calls = Vec::new();
     for channel in channels {
         for some in all.chunks(super::artifact_service::DIGESTS_PER_QUESTION) {
-            let (mut client, request) =
-                (ArtefactsClient::new(channel.clone()), HoldsRequest { sha256: some.to_vec() });
+            let mut client = ArtefactsClient::new(channel.clone());
+            let request = HoldsRequest { sha256: some.to_vec() };
             calls.push(async move { timeout(HOLDS_DEADLINE, client.holds(request)).await.ok()?.ok() });
         }
     }
@@ -106,8 +106,10 @@ impl Transfer {
         artifact_peers: Arc<dyn ArtifactPeers>,
         wanted: FetchTarget,
     ) -> Result<Self, NotHere> {
-        let (partial, size_bytes) = (shelf.partial(), wanted.size_bytes);
-        let (path, room) = (partial.path.clone(), shelf.clone());
+        let partial = shelf.partial();
+        let size_bytes = wanted.size_bytes;
+        let path = partial.path.clone();
+        let room = shelf.clone();
         let file = blocking(move || {
             let file = File::options().read(true).write(true).create_new(true).open(path)?;
             let taken = room.reserve(&file, size_bytes)?;
@@ -230,7 +232,8 @@ impl Transfer {
             if here_bytes + chunk_bytes > length {
                 return Err(fault(here_bytes, "sent more than it was asked for".to_owned()));
             }
-            let (file, at) = (self.file.clone(), offset + here_bytes);
+            let file = self.file.clone();
+            let at = offset + here_bytes;
             blocking(move || file.write_all_at(&chunk, at)).await.map_err(FetchFault::Disk)?;
             here_bytes += chunk_bytes;
         }

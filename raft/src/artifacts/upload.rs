@@ -36,7 +36,8 @@ impl Upload {
     /// # Errors
     /// `DiskFull`; `Io`.
     pub async fn expect(&mut self, size_bytes: u64) -> Result<(), ArtifactError> {
-        let (shelf, path) = (self.shelf.clone(), self.partial.path.clone());
+        let shelf = self.shelf.clone();
+        let path = self.partial.path.clone();
         let taken =
             blocking(move || shelf.reserve(&std::fs::File::options().write(true).open(path)?, size_bytes));
         taken.await.map_err(|error| io_error(&self.partial.path, error))??;
@@ -83,7 +84,8 @@ impl Upload {
         let path = self.partial.path.clone();
         self.file.flush().await.map_err(|error| io_error(&path, error))?;
         self.file.sync_all().await.map_err(|error| io_error(&path, error))?;
-        let (shelf, partial) = (self.shelf, self.partial);
+        let shelf = self.shelf;
+        let partial = self.partial;
         blocking(move || shelf.put_pushed(partial, found)).await.map_err(|error| io_error(&path, error))?;
         Ok((found, self.size_bytes))
     }

@@ -91,8 +91,10 @@ impl BackupSource {
         let deadline = Instant::now() + timeout;
         self.wait_for_history(deadline).await?;
         let pin = self.history.lock().pin();
-        let (applied, history) = (self.consensus.applied(), self.history.clone());
-        let (log_index, state) = (applied.index, applied.state.clone());
+        let applied = self.consensus.applied();
+        let history = self.history.clone();
+        let log_index = applied.index;
+        let state = applied.state.clone();
         let (files, missing, lost) = blocking(move || state_and_history(&applied, &history)).await?;
         let mut backup = Backup { log_index, files, missing, lost, _pin: pin };
         self.add_model_files(&mut backup, &state, deadline).await?;
@@ -127,7 +129,8 @@ impl BackupSource {
                 names.push(format!("{} {}", model.name, version.label));
             }
         }
-        let (artifacts, digests) = (self.artifacts.clone(), Vec::from_iter(files.keys().copied()));
+        let artifacts = self.artifacts.clone();
+        let digests = Vec::from_iter(files.keys().copied());
         let checking = Instant::now();
         blocking(move || put_damaged_files_aside(&artifacts, &digests)).await?;
         // The time limit is for other nodes. The checks take as long as the files are large.
@@ -182,13 +185,15 @@ fn state_and_history(
     };
     let lost = gaps.lost();
     let mut missing = Vec::from_iter(gaps.open().iter().map(Gap::to_string));
-    let (mut segments, mut files) = (Vec::new(), Vec::new());
+    let mut segments = Vec::new();
+    let mut files = Vec::new();
     for segment in listed.into_iter().filter(|segment| segment.first_index <= applied.index) {
         let path = history.lock().segment_path(&segment.name);
         let (path, class) = path.zip(segment.class()).ok_or(io::ErrorKind::NotFound)?;
         match segment.check_file(&path) {
             Ok(()) => {
-                let (name, size_bytes) = (segment.name.clone(), segment.size_bytes);
+                let name = segment.name.clone();
+                let size_bytes = segment.size_bytes;
                 files.push(BackupFile { name, size_bytes, contents: Contents::At(path) });
                 segments.push(segment);
             }

@@ -30,7 +30,8 @@ impl EventReader {
         limit: usize,
         patience: Duration,
     ) -> Result<HistoryPage, HistoryError> {
-        let (history, within) = (self.history.clone(), from..self.applied_end());
+        let history = self.history.clone();
+        let within = from..self.applied_end();
         self.patiently(patience, move || {
             let view = match class {
                 Some(class) => history.lock().view_of(class),
@@ -51,7 +52,8 @@ impl EventReader {
         patience: Duration,
         is_wanted: impl Fn(&HistoryRecord) -> bool + Send + 'static,
     ) -> Result<OlderEvents, HistoryError> {
-        let (history, within) = (self.history.clone(), within.start..within.end.min(self.applied_end()));
+        let history = self.history.clone();
+        let within = within.start..within.end.min(self.applied_end());
         self.patiently(patience, move || {
             let view = history.lock().lane_view(class);
             view.read_back(within.clone(), limit, &is_wanted)
@@ -67,7 +69,8 @@ impl EventReader {
         patience: Duration,
         permit: impl Send + 'static,
     ) -> Result<PastState, HistoryError> {
-        let (history, checkpoints) = (self.history.clone(), self.checkpoints.clone());
+        let history = self.history.clone();
+        let checkpoints = self.checkpoints.clone();
         self.patiently(patience, move || {
             let _held = &permit;
             checkpoints.state_at(&history, index)
@@ -102,7 +105,8 @@ impl EventReader {
         patience: Duration,
         mut read: impl Fn() -> Result<T, HistoryError> + Send + 'static,
     ) -> Result<T, HistoryError> {
-        let (deadline, mut gaps) = (Instant::now() + patience, self.watch_gaps());
+        let deadline = Instant::now() + patience;
+        let mut gaps = self.watch_gaps();
         loop {
             let outcome;
             (outcome, read) =

@@ -75,8 +75,10 @@ impl GapFiller {
 
     /// Asks one member after the other until one has some of the events. Returns whether one had.
     async fn ask_members(&self, gap: &Gap, warns: bool) -> bool {
-        let (reachable, this_gap) = (reachable_peers(&self.consensus), Gaps::from_iter([gap.clone()]));
-        let (mut lacked_by_all, mut known_as_lost) = (this_gap.clone(), Gaps::default());
+        let reachable = reachable_peers(&self.consensus);
+        let this_gap = Gaps::from_iter([gap.clone()]);
+        let mut lacked_by_all = this_gap.clone();
+        let mut known_as_lost = Gaps::default();
         let mut answered = BTreeSet::from([self.consensus.node_id()]);
         for peer in reachable {
             match self.fill_from(peer, gap).await {
@@ -108,7 +110,8 @@ impl GapFiller {
         let peers = &self.consensus.core().peers;
         let (listing, is_current) = match history_transfer::list(peers, peer, Some(gap)).await {
             Err(FetchError::OlderRelease) => {
-                let (snapshots, gap) = (self.snapshots.clone(), gap.clone());
+                let snapshots = self.snapshots.clone();
+                let gap = gap.clone();
                 let kept = blocking(move || Ok(received_list::listing(&snapshots, peer, &gap))).await?;
                 (kept.ok_or(FetchError::OlderRelease)?, false)
             }
@@ -118,7 +121,8 @@ impl GapFiller {
         let listed = Gaps::from_iter([gap.clone()]).within(&indexes);
         let missing = self.history.lock().missing(&segments);
         for segment in missing.iter().rev() {
-            let (first, last) = (segment.first_index.get(), segment.last_index.get());
+            let first = segment.first_index.get();
+            let last = segment.last_index.get();
             match history_transfer::fetch(peers, peer, &self.history, segment).await {
                 Ok(()) => tracing::debug!(%peer, segment = segment.name, "fetched a history segment"),
                 // Older releases never merge, so the segment has expired since their snapshot listed it.
@@ -162,7 +166,8 @@ fn mark_lost(history: &mut History, lost: &Gaps) -> std::io::Result<()> {
 /// The other nodes that are believed alive. Voters come first, since they have been there longest, and the leader
 /// after them, since it has the most other work.
 pub(super) fn reachable_peers(consensus: &Consensus) -> Vec<NodeId> {
-    let (peers, status) = (&consensus.core().peers, consensus.status());
+    let peers = &consensus.core().peers;
+    let status = consensus.status();
     let mut live = peers.health().borrow().in_contact();
     live.extend(peers.live().borrow().keys().copied().chain(status.leader));
     live.remove(&consensus.node_id());

@@ -86,7 +86,9 @@ pub(super) async fn compact_history(applied: Applied, history: SharedHistory, ch
                 false
             });
         }
-        let (history, checkpoints, index) = (history.clone(), checkpoints.clone(), applied.state().index);
+        let history = history.clone();
+        let checkpoints = checkpoints.clone();
+        let index = applied.state().index;
         if let Err(error) = blocking(move || Ok(checkpoints.extend(&history, index)?)).await {
             tracing::warn!(%error, "the checkpoints could not be extended");
         }

@@ -20,7 +20,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(5 * 60);
 
 /// Fetches the missing files whenever this node is one of a new set of voters. Returns when Raft has stopped.
 pub(super) async fn fetch_while_voting(consensus: Consensus, artifacts: ArtifactStore) {
-    let (this_node, mut status) = (consensus.node_id(), consensus.watch_status());
+    let this_node = consensus.node_id();
+    let mut status = consensus.watch_status();
     let mut done_for = vec![this_node];
     loop {
         let is_due = |status: &RaftStatus| {

@@ -61,7 +61,8 @@ pub(super) async fn sort(listener: TcpListener, http2: Http2, door: PeerAcceptor
             tracing::warn!(limit = SILENT_MAX, "too many silent connections on the peer port; one is closed");
             continue;
         };
-        let (http2, door) = (http2.clone(), door.clone());
+        let http2 = http2.clone();
+        let door = door.clone();
         tokio::spawn(async move {
             let _seat = seat;
             if tokio::time::timeout(SILENCE_MAX, door.take(stream, &http2)).await.is_err() {

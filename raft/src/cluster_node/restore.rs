@@ -75,7 +75,8 @@ pub(super) async fn restore(
     fs::create_dir_all(&unfinished).map_err(unusable)?;
     let artifacts =
         ArtifactStore::open(dir, config.max_artefact_bytes).map_err(|error| refused(error.to_string()))?;
-    let (file, runtime) = (backup.to_owned(), Handle::current());
+    let file = backup.to_owned();
+    let runtime = Handle::current();
     let unpacked = spawn_blocking(move || unpack(&file, &unfinished, &artifacts, &runtime)).await;
     unpacked.map_err(|panic| refused(panic.to_string()))?.map_err(unusable)?;
 
@@ -88,7 +89,8 @@ pub(super) async fn restore(
         max_feature_level: config.max_feature_level,
         starling_version: config.starling_version.clone(),
     };
-    let (folder, address) = (dir.clone(), config.addresses.peer.clone());
+    let folder = dir.clone();
+    let address = config.addresses.peer.clone();
     let founded = spawn_blocking(move || found_anew(&folder, cluster_id, joining, address)).await;
     let founded = founded.map_err(|panic| refused(panic.to_string()))?.map_err(unusable)?;
 
@@ -302,7 +304,8 @@ mod tests {
 
     #[test]
     fn one_new_member_takes_the_place_of_all_and_the_history_says_so() {
-        let (old, new) = (ClusterId::new(Uuid::from_u128(1)), ClusterId::new(Uuid::from_u128(2)));
+        let old = ClusterId::new(Uuid::from_u128(1));
+        let new = ClusterId::new(Uuid::from_u128(2));
         let mut state = State::default();
         let found = Command::Cluster(ClusterCommand::Found { cluster_id: old });
         let commands = [found, Command::Member(join(1)), Command::Member(join(2))];

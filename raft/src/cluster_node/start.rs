@@ -121,7 +121,8 @@ pub(super) async fn start(
         Raft::new(seat.node_id.get(), raft_config, network, log.store.clone(), state_machine).await.map_err(
             |fatal| StartError::Other(format!("the Raft core cannot start from what is on disk: {fatal}")),
         )?;
-    let (contact, stale_disk) = (LeaderContact::default(), StaleDiskState::default());
+    let contact = LeaderContact::default();
+    let stale_disk = StaleDiskState::default();
     let consensus = Consensus::new(Core {
         raft: raft.clone(),
         identity,
@@ -269,7 +270,9 @@ async fn take_seat(
         }
     };
     storage.log.store.set_marker(seat.cluster_id).await.map_err(other)?;
-    let (identity, cluster_id, node_id) = (storage.identity.clone(), seat.cluster_id, seat.node_id);
+    let identity = storage.identity.clone();
+    let cluster_id = seat.cluster_id;
+    let node_id = seat.node_id;
     spawn_blocking(move || identity.enter(cluster_id, node_id)).await.map_err(other)??;
     Ok(seat)
 }
@@ -280,7 +283,8 @@ fn start_gossip(config: &ClusterNodeConfig, storage: &Storage, seat: &Membership
     let members = applied.state.members.iter().map(|member| member.addresses.peer.clone());
     let known: BTreeSet<String> =
         config.join.iter().cloned().chain(seat.members.values().cloned()).chain(members).collect();
-    let (applied, own) = (storage.applied.clone(), config.addresses.peer.clone());
+    let applied = storage.applied.clone();
+    let own = config.addresses.peer.clone();
     let by_the_log = move || {
         let members = applied.state();
         let members = members.state.members.iter().map(|member| member.addresses.peer.clone());
@@ -348,17 +352,22 @@ fn announce(
     entry: Entry,
     watchdog: &Watchdog,
 ) -> JoinHandle<()> {
-    let (peers, mut status) = (&consensus.core().peers, consensus.watch_status());
+    let peers = &consensus.core().peers;
+    let mut status = consensus.watch_status();
     let request = introduction_of(config).returning(
         identity.current().node_uuid,
         consensus.cluster_id(),
         consensus.node_id(),
     );
-    let (own, seeds) = (config.addresses.peer.clone(), config.join.clone());
-    let (consensus, live, tls) = (consensus.clone(), peers.live(), config.tls.clone());
+    let own = config.addresses.peer.clone();
+    let seeds = config.join.clone();
+    let consensus = consensus.clone();
+    let live = peers.live();
+    let tls = config.tls.clone();
     // Addresses may be given to other machines, so a node at an address from the log may belong to another
     // cluster. This node is lost only if it was told to join at that address and hears no other node.
-    let (told, heard) = (seeds.clone(), peers.live());
+    let told = seeds.clone();
+    let heard = peers.live();
     let is_lost =
         move |address: &str| told.iter().any(|seed| seed.as_str() == address) && heard.borrow().len() <= 1;
     let addresses = move || {

@@ -32,7 +32,8 @@ pub(super) struct Storage {
 impl Storage {
     /// Locks and opens all parts on a blocking thread.
     pub(super) async fn open(config: &ClusterNodeConfig, log: LogStoreOptions) -> Result<Self, StartError> {
-        let (dir, max_artefact_bytes) = (config.data_dir.clone(), config.max_artefact_bytes);
+        let dir = config.data_dir.clone();
+        let max_artefact_bytes = config.max_artefact_bytes;
         let opened = spawn_blocking(move || Self::open_now(&dir, log, max_artefact_bytes)).await;
         opened.map_err(|panic| StartError::Other(panic.to_string()))?
     }

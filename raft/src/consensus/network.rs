@@ -161,7 +161,8 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
     ) -> Result<AppendResult<TypeConfig>, RpcError> {
         let last_sent = cut_to_size(&mut request, APPEND_BYTES_MAX);
         let limit = if request.entries.is_empty() { self.heartbeat_timeout } else { APPEND_TIMEOUT };
-        let (vote, previous) = (request.vote, request.prev_log_id);
+        let vote = request.vote;
+        let previous = request.prev_log_id;
         let before = self.acknowledged.before(self.target, &vote);
         let mut client = self.client()?;
         let answer = client.append_entries(peer::AppendEntriesRequest {
@@ -333,7 +334,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_transfer_has_one_time_limit_between_its_parts_and_another_after_the_last() {
-        let (short, long) = (Duration::from_millis(1), Duration::from_hours(1));
+        let short = Duration::from_millis(1);
+        let long = Duration::from_hours(1);
         let (mut parts, stalled) = watch_progress(futures::stream::iter(0..3), short, long);
         assert_eq!((parts.next().await, stalled.await.0), (Some(0), short));
         let (parts, stalled) = watch_progress(futures::stream::iter(0..3), long, short);

@@ -251,7 +251,8 @@ async fn install(
 ) -> Result<wire::Vote, Status> {
     let core = served.consensus.core();
     let sender = NodeId::new(vote.leader_id.node_id);
-    let (snapshots, path) = (served.snapshots.clone(), snapshot.path.clone());
+    let snapshots = served.snapshots.clone();
+    let path = snapshot.path.clone();
     let kept = history_transfer::blocking(move || received_list::keep(&snapshots, sender, &path)).await;
     kept.map_err(|error| {
         tracing::warn!(%sender, %error, "a received snapshot cannot be used");

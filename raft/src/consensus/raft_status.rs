@@ -91,7 +91,8 @@ fn settled_voters(membership: &Membership<u64, BasicNode>) -> Vec<NodeId> {
 
 /// Whether no change of the voters is under way or waiting for its commit.
 pub(crate) fn membership_is_settled(metrics: &RaftMetrics<TypeConfig>) -> bool {
-    let (effective, committed) = (&metrics.membership_config, &metrics.committed_membership_config);
+    let effective = &metrics.membership_config;
+    let committed = &metrics.committed_membership_config;
     effective.log_id() == committed.log_id() && effective.membership().get_joint_config().len() <= 1
 }
 
@@ -136,7 +137,8 @@ mod tests {
     #[test]
     fn whoever_is_coming_does_not_vote_before_the_change_is_through() {
         let nodes: BTreeMap<u64, BasicNode> = [1000, 1004, 1005].map(|id| (id, BasicNode::default())).into();
-        let (old, new) = (BTreeSet::from([1000]), BTreeSet::from([1000, 1004, 1005]));
+        let old = BTreeSet::from([1000]);
+        let new = BTreeSet::from([1000, 1004, 1005]);
         let under_way = Membership::new(vec![old, new.clone()], nodes.clone()).unwrap();
         assert_eq!(settled_voters(&under_way), [NodeId::new(1000)]);
         let through = Membership::new(vec![new], nodes).unwrap();

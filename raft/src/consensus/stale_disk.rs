@@ -178,7 +178,9 @@ mod tests {
     #[test]
     fn what_was_acknowledged_counts_under_the_same_leadership_only() {
         let all = Acknowledgements::default();
-        let (node, first, second) = (NodeId::new(2), Vote::new_committed(1, 1), Vote::new_committed(2, 1));
+        let node = NodeId::new(2);
+        let first = Vote::new_committed(1, 1);
+        let second = Vote::new_committed(2, 1);
         all.record(node, &first, entry(5));
         all.record(node, &first, entry(3));
         assert_eq!(all.before(node, &first), Some(entry(5)));
@@ -190,7 +192,8 @@ mod tests {
     #[test]
     fn a_node_that_has_lost_entries_is_told_until_it_is_forgiven() {
         let all = Acknowledgements::default();
-        let (node, vote) = (NodeId::new(2), Vote::new_committed(1, 1));
+        let node = NodeId::new(2);
+        let vote = Vote::new_committed(1, 1);
         all.mark_lost(node);
         assert!(all.stale_nodes().is_empty(), "nothing was ever acknowledged");
         all.record(node, &vote, entry(5));

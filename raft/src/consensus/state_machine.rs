@@ -214,7 +214,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         meta: &SnapshotMetaOf<TypeConfig>,
         snapshot: SnapshotFile,
     ) -> io::Result<()> {
-        let (snapshots, history) = (self.snapshots.clone(), self.history.clone());
+        let snapshots = self.snapshots.clone();
+        let history = self.history.clone();
         let skipped = index_of(self.last_applied).get() + 1..index_of(meta.last_log_id).get() + 1;
         let install = move || {
             // The gap is durable first. Once the snapshot is adopted, Raft never sends the skipped entries.

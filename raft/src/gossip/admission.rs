@@ -184,10 +184,14 @@ pub(super) mod tests {
 
     #[test]
     fn a_chain_of_new_nodes_passes_on_the_running_ones_and_no_dead_one() {
-        let (now, running, dead, earlier_start) = (Instant::now(), id(900, 1), id(901, 1), id(1, 1));
+        let now = Instant::now();
+        let running = id(900, 1);
+        let dead = id(901, 1);
+        let earlier_start = id(1, 1);
         let mut has = vec![id(1, 2), running.clone(), dead, earlier_start];
         for node in 2..6 {
-            let (mut new, mut learnt) = (Admission::default(), Vec::new());
+            let mut new = Admission::default();
+            let mut learnt = Vec::new();
             for round in 1..4 {
                 let beats = |it: &ChitchatId| *it == running || it.generation_id == 2;
                 let packet = syn("c", has.iter().map(|it| (it.clone(), if beats(it) { round } else { 7 })));
@@ -201,7 +205,8 @@ pub(super) mod tests {
 
     #[test]
     fn a_full_digest_admits_nobody_until_the_dead_have_left_it() {
-        let (mut admission, now) = (Admission::default(), Instant::now());
+        let mut admission = Admission::default();
+        let now = Instant::now();
         let own = syn("c", [(id(1, 1), 1)]);
         admission.sent(&own, now);
         let mut admitted = Vec::new();
@@ -237,7 +242,8 @@ pub(super) mod tests {
                 let listed = entries.iter().filter(|(_, (_, is_known))| all || *is_known);
                 syn("cluster", listed.map(|(id, (heartbeat, _))| (id.clone(), *heartbeat)))
             };
-            let (mut admission, now) = (Admission::default(), Instant::now());
+            let mut admission = Admission::default();
+            let now = Instant::now();
             admission.sent(&packet(false), now);
             prop_assert_eq!(admission.filter(address(0), &packet(true), now), Some(packet(false)));
         }

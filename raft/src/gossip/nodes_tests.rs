@@ -78,8 +78,9 @@ fn config(node_id: u64, generation: u64, address: String, seeds: &[&str]) -> Gos
 }
 
 async fn start_as(config: GossipConfig, listener: TcpListener, surroundings: Arc<dyn HostNetwork>) -> Node {
-    let (dir, address, node_id) =
-        (tempfile::tempdir().unwrap(), config.addresses.peer.clone(), config.node_id);
+    let dir = tempfile::tempdir().unwrap();
+    let address = config.addresses.peer.clone();
+    let node_id = config.node_id;
     let gossip = Gossip::start_among(surroundings, config);
     let identity = IdentityStore::open(dir.path()).unwrap();
     let service = MembershipService::new(identity, None, None, address.clone());
@@ -275,7 +276,8 @@ async fn thousands_of_identities_end_no_node_and_cost_it_no_peer() {
     let second = start(1001, 1, &[&first.address]).await;
     first.sees(are(&[1000, 1001])).await;
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (at, cluster_id) = (silent.local_addr().unwrap(), cluster(1).to_string());
+    let at = silent.local_addr().unwrap();
+    let cluster_id = cluster(1).to_string();
     let mut client = MembershipClient::new(dial(&first.address, &PeerTls::default()).unwrap());
     // Five thousand are dead. Then the heartbeats of as many others rise.
     for (thousand, heartbeat) in (2..12).flat_map(|it| [(it, 1), (it, if it < 7 { 1 } else { 2 })]) {

@@ -77,7 +77,8 @@ mod tests {
 
     #[test]
     fn a_disk_is_slow_after_three_slow_syncs_and_healthy_after_one_quick_one() {
-        let (mut syncs, now) = (Syncs::default(), Instant::now());
+        let mut syncs = Syncs::default();
+        let now = Instant::now();
         for expected in [None, None, Some(NodeProblem::DiskSlow)] {
             syncs.finish(Duration::from_millis(1_100));
             assert_eq!(syncs.problem(now), expected);

@@ -96,7 +96,8 @@ fn is_leader_unreachable(
     let others_with = |problem: Option<&NodeProblem>| {
         voters.iter().filter(|voter| **voter != leader && problems.get(voter) == problem).count()
     };
-    let (connected, cut_off) = (others_with(None), others_with(Some(&NodeProblem::CannotConnectTo(leader))));
+    let connected = others_with(None);
+    let cut_off = others_with(Some(&NodeProblem::CannotConnectTo(leader)));
     connected + 1 < majority && connected + cut_off >= majority
 }
 
@@ -141,7 +142,8 @@ mod tests {
     /// Judges `size` voters after `fault` has changed what the leader sees of each.
     fn verdict(size: u64, fault: impl Fn(u64, &mut MemberObservation)) -> HealthVerdict {
         let observed = |id| {
-            let (replication, report) = (Replication::Current, HealthReport::default());
+            let replication = Replication::Current;
+            let report = HealthReport::default();
             let mut seen = MemberObservation { is_gossiping: true, answers: true, replication, report };
             fault(id, &mut seen);
             (NodeId::new(id), seen)
@@ -181,7 +183,8 @@ mod tests {
         let cut_off = |size, cut: &[u64], dead: &[u64]| {
             problems(&verdict(size, |id, seen| {
                 seen.report.cannot_connect_to.extend(cut.contains(&id).then_some(LEADER));
-                (seen.answers, seen.is_gossiping) = (!dead.contains(&id), !dead.contains(&id));
+                seen.answers = !dead.contains(&id);
+                seen.is_gossiping = !dead.contains(&id);
             }))
         };
         let follower = NodeProblem::CannotConnectTo(LEADER);
@@ -196,7 +199,10 @@ mod tests {
     fn a_link_is_broken_only_between_healthy_nodes() {
         let verdict = verdict(4, |id, seen| match id {
             2 => seen.report.cannot_connect_to = nodes(&[3, 4]),
-            4 => (seen.answers, seen.is_gossiping) = (false, false),
+            4 => {
+                seen.answers = false;
+                seen.is_gossiping = false;
+            }
             _ => {}
         });
         assert_eq!(verdict.broken_links, BTreeSet::from([(NodeId::new(2), NodeId::new(3))]));
@@ -205,7 +211,8 @@ mod tests {
     #[test]
     fn the_verdict_overrules_gossip_and_gossip_covers_the_rest() {
         let report = HealthReport::default();
-        let (members, gossiping) = (nodes(&[1, 2, 3, 4, 5]), nodes(&[1, 3, 4]));
+        let members = nodes(&[1, 2, 3, 4, 5]);
+        let gossiping = nodes(&[1, 3, 4]);
         let local = LocalKnowledge { this_node: LEADER, report: &report, members, gossiping };
         let verdict = verdict(3, |id, seen| seen.report.disk = (id == 3).then_some(NodeProblem::DiskSlow));
         assert_eq!(combine(&local, Some(&verdict)).healthy, nodes(&[1, 2, 4]));
@@ -215,7 +222,8 @@ mod tests {
 
     #[test]
     fn when_all_disks_are_slow_the_nodes_are_named_but_still_get_work() {
-        let (report, all) = (HealthReport::default(), nodes(&[1, 2, 3]));
+        let report = HealthReport::default();
+        let all = nodes(&[1, 2, 3]);
         let local = LocalKnowledge {
             this_node: LEADER,
             report: &report,

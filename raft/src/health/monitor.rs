@@ -103,7 +103,8 @@ impl HealthMonitor {
         let this_node = self.consensus.node_id();
         let mut verdicts = self.verdict.subscribe();
         loop {
-            let (health, raft) = (self.publish(), self.consensus.status());
+            let health = self.publish();
+            let raft = self.consensus.status();
             let available = health.available();
             let others = raft.voters.iter().filter(|voter| available.contains(voter)).count();
             let can_have_leader = raft.has_quorum || others + 1 > raft.voters.len() / 2;
@@ -142,9 +143,11 @@ impl HealthMonitor {
     }
 
     async fn publish_changes(&self) {
-        let (mut verdicts, mut live) = (self.verdict.subscribe(), self.peers().live());
+        let mut verdicts = self.verdict.subscribe();
+        let mut live = self.peers().live();
         loop {
-            let (health, raft) = (self.publish(), self.consensus.status());
+            let health = self.publish();
+            let raft = self.consensus.status();
             // Failed calls say nothing about a link while one of its ends is cut off or down. They outlast an
             // election, so that a new leader knows the broken links at once.
             let is_running = |node: NodeId| {
@@ -210,11 +213,14 @@ impl HealthMonitor {
         let mut observations = Observations::new(self.tolerance);
         let mut clock = interval(CHECK_INTERVAL);
         clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut calls, mut calling, mut called) =
-            (FuturesUnordered::new(), BTreeSet::new(), BTreeSet::new());
-        let (mut last, mut clocks) = (HealthVerdict::default(), BTreeMap::new());
+        let mut calls = FuturesUnordered::new();
+        let mut calling = BTreeSet::new();
+        let mut called = BTreeSet::new();
+        let mut last = HealthVerdict::default();
+        let mut clocks = BTreeMap::new();
         loop {
-            let (mut answers, mut pause) = (Vec::new(), pin!(sleep(JUDGE_PAUSE)));
+            let mut answers = Vec::new();
+            let mut pause = pin!(sleep(JUDGE_PAUSE));
             tokio::select! {
                 _ = clock.tick() => called.clear(),
                 () = self.changed.notified() => {}
@@ -260,12 +266,14 @@ impl HealthMonitor {
 
     /// A leader without a quorum judges nobody, because it may be the one that is cut off.
     fn judge_members(&self, observations: &mut Observations) -> Option<HealthVerdict> {
-        let (leader, raft) = (self.consensus.node_id(), self.consensus.status());
+        let leader = self.consensus.node_id();
+        let raft = self.consensus.status();
         if !raft.has_quorum {
             return None;
         }
         observations.answered(leader, Some(self.report()));
-        let (members, gossiping) = (self.members(), self.gossiping());
+        let members = self.members();
+        let gossiping = self.gossiping();
         let before = self.peers().health().borrow().clone();
         let metrics = self.consensus.raft().metrics();
         let observed = observations.observe(&members, &gossiping, &metrics.borrow_watched(), &before);

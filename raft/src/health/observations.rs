@@ -109,7 +109,8 @@ mod tests {
 
     #[test]
     fn an_entry_is_due_on_every_member_once_the_tolerance_has_passed() {
-        let (mut observations, start) = (Observations::new(Duration::from_secs(5)), Instant::now());
+        let mut observations = Observations::new(Duration::from_secs(5));
+        let start = Instant::now();
         let samples = [(0, 10), (1, 20), (5, 30), (6, 30), (9, 30), (10, 30)];
         let due =
             samples.map(|(second, index)| observations.due_index(start + Duration::from_secs(second), index));

@@ -65,7 +65,8 @@ impl Checkpoints {
         if let Some(gap) = gaps.iter().next() {
             return Err(HistoryError::Incomplete(gap.clone()));
         }
-        let (limit, mut events) = (PAGE_EVENTS.min(self.interval_events), 0);
+        let limit = PAGE_EVENTS.min(self.interval_events);
+        let mut events = 0;
         loop {
             let page = with_new_views(|| {
                 let view = history.lock().view_of(EventClass::Audit);
@@ -75,7 +76,8 @@ impl Checkpoints {
                 return Ok(Ok(state));
             };
             page.records.iter().for_each(|record| state.evolve(&record.context(), &record.event));
-            (from, events) = (last + 1, events + page.records.len());
+            from = last + 1;
+            events += page.records.len();
             if events >= self.interval_events {
                 events = 0;
                 if let Err(error) = self.write(last, &state) {

@@ -59,7 +59,8 @@ pub(crate) async fn list(peers: &Peers, peer: NodeId, wanted: Option<&Gap>) -> R
     let ListHistoryResponse { start, end, segments, gaps } = answer.into_inner();
     let segment = |Segment { name, first_index, last_index, size_bytes, sha256 }| {
         let sha256 = sha256[..].try_into().map_err(|_| FetchError::Call(format!("{name} has no digest")))?;
-        let (first_index, last_index) = (LogIndex::new(first_index), LogIndex::new(last_index));
+        let first_index = LogIndex::new(first_index);
+        let last_index = LogIndex::new(last_index);
         Ok(SegmentInfo { name, first_index, last_index, size_bytes, sha256 })
     };
     let segments = segments.into_iter().map(segment).collect::<Result<_, FetchError>>()?;
@@ -114,7 +115,8 @@ pub(crate) async fn fetch(
         let _ = tokio::fs::remove_file(&path).await;
         return Err(error);
     }
-    let (history, info) = (history.clone(), segment.clone());
+    let history = history.clone();
+    let info = segment.clone();
     let adopted = blocking(move || {
         let staged = StagedSegment::verify(&path, &info)?;
         history.lock().adopt(staged)
@@ -133,7 +135,8 @@ async fn download(peers: &Peers, peer: NodeId, segment: &SegmentInfo, into: &Pat
             Code::NotFound => FetchError::Gone(segment.name.clone()),
             _ => failed(&status),
         })?;
-    let (mut chunks, mut file) = (answer.into_inner(), File::create(into).await?);
+    let mut chunks = answer.into_inner();
+    let mut file = File::create(into).await?;
     let mut received_bytes = 0;
     while let Some(chunk) = in_time(chunks.next()).await? {
         let chunk = chunk.map_err(|status| failed(&status))?.chunk;

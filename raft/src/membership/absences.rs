@@ -78,7 +78,8 @@ impl Absences {
             return;
         }
         self.written_at = now;
-        let (file, to_write) = (self.file.clone(), seconds.clone());
+        let file = self.file.clone();
+        let to_write = seconds.clone();
         // A leader whose disk hangs must still be able to hand over.
         let Ok(written) = timeout(WRITE_TIMEOUT, spawn_blocking(move || write(&file, &to_write))).await
         else {
@@ -128,7 +129,8 @@ mod tests {
 
     #[test]
     fn only_time_without_a_word_adds_up() {
-        let (members, mut away) = (nodes(&[1, 2, 3]), BTreeMap::new());
+        let members = nodes(&[1, 2, 3]);
+        let mut away = BTreeMap::new();
         let hour = Duration::from_secs(3600);
         count(&mut away, &members, |node| node.get() == 1, hour);
         count(&mut away, &members, |node| node.get() != 2, hour);
@@ -139,7 +141,8 @@ mod tests {
 
     #[test]
     fn time_without_a_quorum_does_not_count() {
-        let (dir, now) = (tempfile::tempdir().unwrap(), Instant::now());
+        let dir = tempfile::tempdir().unwrap();
+        let now = Instant::now();
         let mut absences = Absences::open(dir.path(), now);
         absences.skip(now + Duration::from_secs(50));
         absences.update(now + Duration::from_secs(60), &nodes(&[1, 2]), |node| node.get() == 1);

@@ -149,7 +149,8 @@ pub async fn announce(
 pub fn is_awaited_as_voter(own: NodeId, raft: &RaftStatus, live: &LivePeers) -> bool {
     let is_heard =
         |voter: &NodeId| live.contains_key(voter) || (raft.has_quorum && raft.leader == Some(*voter));
-    let (voters, heard) = (raft.voters.len(), raft.voters.iter().filter(|voter| is_heard(voter)).count());
+    let voters = raft.voters.len();
+    let heard = raft.voters.iter().filter(|voter| is_heard(voter)).count();
     !raft.voters.contains(&own) && heard < voters && heard <= voters / 2 + 1
 }
 

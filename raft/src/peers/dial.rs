@@ -44,9 +44,11 @@ pub fn dial(address: &str, tls: &PeerTls) -> Result<Channel, InvalidAddress> {
     if tls.is_off() {
         return Ok(endpoint.connect_lazy());
     }
-    let (address, tls) = (address.to_owned(), tls.clone());
+    let address = address.to_owned();
+    let tls = tls.clone();
     Ok(endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
-        let (address, tls) = (address.clone(), tls.clone());
+        let address = address.clone();
+        let tls = tls.clone();
         async move { tls.connect(&address, HTTP2).await.map(TokioIo::new) }
     })))
 }

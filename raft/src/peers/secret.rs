@@ -183,7 +183,8 @@ mod tests {
 
     #[test]
     fn a_file_has_the_new_secret_and_the_old_one_while_it_changes() {
-        let (new, old) = (ClusterSecret::generate(), ClusterSecret::generate());
+        let new = ClusterSecret::generate();
+        let old = ClusterSecret::generate();
         let file = format!("# since March\n{new}\n{old}\n");
         assert_eq!(ClusterSecret::read_all(&file), Ok(vec![new, old]));
     }

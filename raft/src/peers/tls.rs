@@ -124,7 +124,8 @@ fn keys(secrets: &[ClusterSecret]) -> Result<Keys, NoKeys> {
     for authority in &authorities {
         trusted.add(authority.certificate.clone()).map_err(|error| said(&error))?;
     }
-    let (trusted, provider) = (Arc::new(trusted), Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
+    let trusted = Arc::new(trusted);
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let versions = [&rustls::version::TLS13];
     let client = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&versions)
@@ -187,7 +188,8 @@ mod tests {
 
     #[tokio::test]
     async fn who_has_the_secret_is_heard_and_nobody_else() {
-        let (ours, theirs) = (ClusterSecret::generate(), ClusterSecret::generate());
+        let ours = ClusterSecret::generate();
+        let theirs = ClusterSecret::generate();
         let required = tls(&[&ours], true);
         assert_eq!(said(&required, &tls(&[&ours], true)).await, Ok("hello".to_owned()));
         let refused = said(&tls(&[&theirs], true), &required).await.unwrap_err();
@@ -198,8 +200,10 @@ mod tests {
 
     #[tokio::test]
     async fn while_a_cluster_moves_both_ways_of_speaking_are_understood() {
-        let (ours, theirs) = (ClusterSecret::generate(), ClusterSecret::generate());
-        let (open, moving) = (PeerTls::default(), tls(&[&ours], false));
+        let ours = ClusterSecret::generate();
+        let theirs = ClusterSecret::generate();
+        let open = PeerTls::default();
+        let moving = tls(&[&ours], false);
         for (here, there) in [(&open, &moving), (&moving, &open), (&moving, &moving)] {
             assert_eq!(said(here, there).await, Ok("hello".to_owned()));
         }
@@ -211,11 +215,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_secret_is_changed_node_by_node_without_a_moment_apart() {
-        let (old, new) = (ClusterSecret::generate(), ClusterSecret::generate());
+        let old = ClusterSecret::generate();
+        let new = ClusterSecret::generate();
         let steps: [&[&ClusterSecret]; 4] = [&[&old], &[&old, &new], &[&new, &old], &[&new]];
         let secrets =
             |step: &[&ClusterSecret]| step.iter().map(|secret| (*secret).clone()).collect::<Vec<_>>();
-        let (first, second) = (tls(steps[0], true), tls(steps[0], true));
+        let first = tls(steps[0], true);
+        let second = tls(steps[0], true);
         for step in &steps[1..] {
             first.change(&secrets(step)).unwrap();
             assert_eq!(said(&first, &second).await, Ok("hello".to_owned()));

@@ -210,7 +210,8 @@ fn open_images(ops: &[Op], crashes: &[Crash], experiment: &Experiment, work: &Pa
     let outcomes = Mutex::new(Outcomes::default());
     std::thread::scope(|scope| {
         for thread in 0..THREADS {
-            let (next, outcomes) = (&next, &outcomes);
+            let next = &next;
+            let outcomes = &outcomes;
             scope.spawn(move || {
                 let dir = work.join(format!("image-{thread}"));
                 while let Some(crash) = crashes.get(next.fetch_add(1, Ordering::Relaxed)) {

@@ -40,7 +40,8 @@ pub(crate) struct ReopenedLog {
 impl LogModel {
     pub(crate) fn note(&mut self, line: &str) {
         let mut words = line.split_whitespace();
-        let (verb, id) = (words.next().unwrap(), words.next().unwrap().parse().unwrap());
+        let verb = words.next().unwrap();
+        let id = words.next().unwrap().parse().unwrap();
         match verb {
             "ask" => {
                 let request = LogRequest::parse(words);

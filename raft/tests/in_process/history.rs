@@ -55,7 +55,8 @@ async fn a_snapshot_is_installed_without_the_history_which_follows_after_restart
     let (founder, events) = aged(dir.path(), 500).await;
     // A file that the founder cannot open stops the transfer in the middle.
     let files = files_of(&founder);
-    let (middle, aside) = (&files[files.len() / 2], dir.path().join("aside"));
+    let middle = &files[files.len() / 2];
+    let aside = dir.path().join("aside");
     std::fs::rename(middle, &aside).unwrap();
 
     let newcomer = join(&dir.path().join("new"), &founder).await;

@@ -139,7 +139,9 @@ async fn a_voter_whose_disk_is_an_older_copy_votes_again_once_it_has_caught_up()
     let dir = tempfile::tempdir().unwrap();
     let mut nodes: Vec<TestNode> = three_voters(dir.path()).await.into();
     let back = nodes.remove((leader(&nodes) + 1) % 3);
-    let (id, data_dir, older) = (back.id(), back.data_dir.clone(), dir.path().join("older"));
+    let id = back.id();
+    let data_dir = back.data_dir.clone();
+    let older = dir.path().join("older");
     back.cluster.shutdown(Duration::ZERO).await;
     copy_folder(&data_dir, &older);
     let newer = TestNode::start(&data_dir, &[&nodes[0].address]).await;
@@ -226,7 +228,8 @@ async fn who_belongs_elsewhere_was_removed_or_is_too_old_is_not_let_in() {
 async fn a_newcomer_that_is_too_old_ends_its_start_with_the_reason() {
     let dir = tempfile::tempdir().unwrap();
     let node = TestNode::start(&dir.path().join("0"), &[]).await;
-    let (data_dir, seeds) = (dir.path().join("1"), [node.address.as_str()]);
+    let data_dir = dir.path().join("1");
+    let seeds = [node.address.as_str()];
     let start = TestNode::try_start_with(&data_dir, &seeds, |config| {
         config.max_feature_level = FeatureLevel::new(0);
     });

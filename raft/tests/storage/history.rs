@@ -358,7 +358,8 @@ fn import_all(from: &History, to: &mut History) {
 
 #[test]
 fn a_new_node_imports_the_segments_that_it_lacks() {
-    let (leader_folder, new_folder) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let leader_folder = TempDir::new().unwrap();
+    let new_folder = TempDir::new().unwrap();
     let leader = with_segments(&leader_folder, &[4, 9], 9);
     let mut new = open(&new_folder);
     import_all(&leader, &mut new);
@@ -372,7 +373,8 @@ fn a_new_node_imports_the_segments_that_it_lacks() {
 
 #[test]
 fn a_node_that_fell_behind_imports_over_what_it_has() {
-    let (leader_folder, slow_folder) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let leader_folder = TempDir::new().unwrap();
+    let slow_folder = TempDir::new().unwrap();
     let leader = with_segments(&leader_folder, &[4, 9, 15], 15);
     let mut slow = with_segments(&slow_folder, &[3, 7], 11);
     import_all(&leader, &mut slow);
@@ -387,7 +389,8 @@ fn a_node_that_fell_behind_imports_over_what_it_has() {
 
 #[test]
 fn a_segment_that_is_contained_in_a_local_one_is_not_taken_in() {
-    let (one_folder, other_folder) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let one_folder = TempDir::new().unwrap();
+    let other_folder = TempDir::new().unwrap();
     let one = with_segments(&one_folder, &[4], 4);
     let mut other = with_segments(&other_folder, &[9], 9);
     let before = other.segments();
@@ -399,7 +402,8 @@ fn a_segment_that_is_contained_in_a_local_one_is_not_taken_in() {
 
 #[test]
 fn a_fetched_file_that_is_damaged_or_another_is_refused_and_leaves_nothing_behind() {
-    let (leader_folder, new_folder) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let leader_folder = TempDir::new().unwrap();
+    let new_folder = TempDir::new().unwrap();
     let leader = with_segments(&leader_folder, &[4, 9], 9);
     let mut new = open(&new_folder);
     let infos = leader.segments();
@@ -462,8 +466,8 @@ fn telemetry_expires_by_age_and_by_size_and_audit_stays() {
     );
     let left = all(&history);
     let of_class = |class| left.iter().filter(|r| r.class == class).map(|r| r.log_index.get()).collect();
-    let (audit, telemetry): (Vec<u64>, Vec<u64>) =
-        (of_class(EventClass::Audit), of_class(EventClass::Telemetry));
+    let audit: Vec<u64> = of_class(EventClass::Audit);
+    let telemetry: Vec<u64> = of_class(EventClass::Telemetry);
     assert_eq!((audit, telemetry), (vec![1, 2, 3, 4], vec![3, 4]));
     history.append(&[record_of(2, 1, EventClass::Telemetry)]).unwrap();
     assert_eq!(all(&history), left, "what has expired does not come back");

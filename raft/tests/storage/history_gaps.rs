@@ -28,7 +28,9 @@ fn merge_all(history: &mut History) {
 type Learned = [Vec<u64>; 3];
 
 fn read_forwards(history: &History, last: u64, limit: usize) -> Learned {
-    let (view, mut from, mut learned) = (history.view_of(EventClass::Audit), 1, Learned::default());
+    let view = history.view_of(EventClass::Audit);
+    let mut from = 1;
+    let mut learned = Learned::default();
     loop {
         match view.read(LogIndex::new(from)..LogIndex::new(last + 1), limit) {
             Ok(HistoryPage { records, lost }) => {
@@ -55,7 +57,8 @@ fn read_forwards(history: &History, last: u64, limit: usize) -> Learned {
 }
 
 fn read_backwards(history: &History, last: u64, limit: usize) -> Learned {
-    let (view, mut learned) = (history.lane_view(EventClass::Audit), Learned::default());
+    let view = history.lane_view(EventClass::Audit);
+    let mut learned = Learned::default();
     let mut next = Some(LogIndex::new(last + 1));
     while let Some(before) = next {
         match view.read_back(LogIndex::new(1)..before, limit, |_| true) {
@@ -83,8 +86,11 @@ proptest! {
     fn every_event_is_read_once_or_named_whatever_is_skipped_fetched_lost_or_merged(
         steps in proptest::collection::vec((0..10_u8, 1..9_u64), 1..24)
     ) {
-        let (folder, peer_folder) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-        let (mut history, mut peer, mut last) = (open(&folder), open(&peer_folder), 0);
+        let folder = TempDir::new().unwrap();
+        let peer_folder = TempDir::new().unwrap();
+        let mut history = open(&folder);
+        let mut peer = open(&peer_folder);
+        let mut last = 0;
         for (what, count) in steps {
             let new = records(last + 1..=last + count);
             let newest_gap = history.gaps().of_class(EventClass::Audit).open().iter().next_back().cloned();
@@ -189,7 +195,8 @@ fn a_pinned_history_keeps_its_files_and_an_expired_gap_is_forgotten() {
             .unwrap();
         history.seal().unwrap();
     }
-    let (later, segments) = (WallTime::from_unix_micros(1_000_000_000), history.segments());
+    let later = WallTime::from_unix_micros(1_000_000_000);
+    let segments = history.segments();
     let merged = history.next_merge().unwrap().write().unwrap();
     let pin = history.pin();
     assert!(history.adopt(merged).is_err() && history.next_merge().is_none());

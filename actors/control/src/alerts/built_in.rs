@@ -46,10 +46,12 @@ fn built_in() -> Vec<AlertCondition> {
 pub fn findings(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
     let mut findings = declared(context);
     for condition in built_in() {
-        let (seen, first) = (ConditionReadings::through(&condition, context), findings.len());
+        let seen = ConditionReadings::through(&condition, context);
+        let first = findings.len();
         for place in seen.indexes(&condition) {
             if seen.verdict(&condition, place).0 == Some(true) {
-                let (signal, reading) = (condition.signal, &seen.first.all[place]);
+                let signal = condition.signal;
+                let reading = &seen.first.all[place];
                 // Scripts read this field, so it keeps the former name. People are shown the present one.
                 let name = signal.former_name().unwrap_or_else(|| signal.name());
                 let command = command_for(signal, &reading.subject);
@@ -141,7 +143,8 @@ fn command_for(signal: Signal, subject: &ObjectRef) -> String {
 
 /// Returns one finding for each alert, however many subjects it fires for.
 fn declared(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
-    let (state, is_wanted) = (context.state, context.is_wanted);
+    let state = context.state;
+    let is_wanted = context.is_wanted;
     let finding = |alert: &std::sync::Arc<starling_domain::Resource>| {
         let of_detail =
             |(about, detail): (&std::sync::Arc<str>, _)| Some((about.to_string(), Episode::read(detail)?));
@@ -208,9 +211,11 @@ mod tests {
         assert_eq!(built_in().len(), 20);
         let mut cluster = TestState::default();
         cluster.register("digits");
-        let (here, gone) = (cluster.join().get(), cluster.join().get());
+        let here = cluster.join().get();
+        let gone = cluster.join().get();
         let id = cluster.state.models.get("digits").unwrap().id;
-        let (live, reports) = (live(&[here]), [report(here, &[(id, 98, 2)])]);
+        let live = live(&[here]);
+        let reports = [report(here, &[(id, 98, 2)])];
         let mut context = EvaluationContext::new(&[], &cluster.state, &live, &reports, &no_absences);
         let found = Vec::from_iter(findings(&mut context).into_iter().map(|problem| problem.finding));
         let lines: Vec<_> = found

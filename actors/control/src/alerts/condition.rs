@@ -382,12 +382,14 @@ impl Slo {
             ));
         }
         let window = self.window.map_or(DAYS_30, |window| window.0);
-        let (day, longest) = (Duration::from_hours(24), Duration::from_hours(365 * 24));
+        let day = Duration::from_hours(24);
+        let longest = Duration::from_hours(365 * 24);
         if !(day..=longest).contains(&window) {
             return Err(wrong("window", "must be between a day and a year".to_owned()));
         }
         let hours = |hours: u64| Duration::from_hours(hours);
-        let (minutes_5, minutes_30) = (Duration::from_mins(5), Duration::from_mins(30));
+        let minutes_5 = Duration::from_mins(5);
+        let minutes_30 = Duration::from_mins(30);
         let rates = match self.burn {
             Burn::Fast => vec![(0.02, hours(1), minutes_5), (0.05, hours(6), minutes_30)],
             Burn::Slow => vec![(0.1, hours(72), hours(6))],
@@ -445,7 +447,8 @@ impl AlertCondition {
 
     /// Describes the condition, such as `errorRatio above 1% over 5m, for 2m`.
     pub fn describe(&self) -> String {
-        let (name, unit) = (self.metric_name(), self.signal.unit());
+        let name = self.metric_name();
+        let unit = self.signal.unit();
         let test = match &self.test {
             ConditionTest::Bound { .. } if unit == Unit::Fact => name.to_owned(),
             ConditionTest::Bound { over, bound } => {

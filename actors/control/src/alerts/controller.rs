@@ -106,7 +106,8 @@ impl Controller for AlertController {
     const INTERVAL: Duration = Duration::from_secs(2);
 
     async fn reconcile(&self, state: &Arc<State>) -> Vec<ResourceCommand> {
-        let (parts, state) = (Arc::clone(&self.parts), Arc::clone(state));
+        let parts = Arc::clone(&self.parts);
+        let state = Arc::clone(state);
         // Evaluating ten thousand alerts takes a while, and Raft must not wait.
         tokio::task::spawn_blocking(move || parts.look(&state)).await.unwrap_or_else(|panic| {
             tracing::error!(%panic, "alerts could not be evaluated; trying again");
@@ -156,7 +157,8 @@ impl Parts {
         commands.extend(set_statuses(&Vec::from_iter(statuses)).chain(ended.map(|alert| finalize(alert))));
         drop(context);
         drop(absences);
-        let (state, kinds) = (Arc::clone(state), self.kinds);
+        let state = Arc::clone(state);
+        let kinds = self.kinds;
         let signals = move || {
             let absences = absence::absences(&state, &health.healthy, &view);
             measured(
@@ -171,8 +173,8 @@ impl Parts {
     fn standing(&self, state: &State, at: WallTime) -> BTreeMap<String, Message> {
         let health = self.peers.health().borrow().clone();
         let live = health.in_contact();
-        let (reports, view) =
-            (self.reports.latest_with_windows(self.heard_within).unwrap_or_default(), self.board.view());
+        let reports = self.reports.latest_with_windows(self.heard_within).unwrap_or_default();
+        let view = self.board.view();
         let absences = absences(state, &health.healthy, &view);
         notifications::reminders(
             &mut EvaluationContext::new(self.kinds, state, &live, &reports, &absences).with_health(&health),

@@ -69,7 +69,8 @@ struct AlertEvaluation<'a> {
 
 impl AlertEvaluation<'_> {
     fn written(&self) -> Option<DetailUpdate> {
-        let (key, uid) = (self.of.resource.key.clone(), self.of.resource.uid);
+        let key = self.of.resource.key.clone();
+        let uid = self.of.resource.uid;
         let after = self.of.resource.details.get(&self.about).map(|detail| detail.index).unwrap_or_default();
         let text = serde_json::to_string(&self.episode).ok()?.into();
         Some(DetailUpdate { key, uid, about: Arc::clone(&self.about), after, text, is_last: self.is_last })
@@ -84,7 +85,8 @@ impl ParsedAlert {
         now: EvaluationTime,
         news: &mut Vec<AlertEvaluation<'a>>,
     ) {
-        let (condition, details) = (&self.policy.condition, &self.resource.details);
+        let condition = &self.policy.condition;
+        let details = &self.resource.details;
         let seen = ConditionReadings::through(condition, context);
         for place in seen.indexes(condition) {
             let reading = &seen.first.all[place];
@@ -125,7 +127,8 @@ impl ParsedAlert {
         now: EvaluationTime,
         why: impl Fn() -> String,
     ) -> Option<AlertEvaluation<'_>> {
-        let (alert, condition) = (&self.policy.alert, &self.policy.condition);
+        let alert = &self.policy.alert;
+        let condition = &self.policy.condition;
         let episode = known.and_then(Episode::read);
         // A newer binary has written this episode and will continue it.
         if known.is_some() && episode.is_none() {
@@ -351,7 +354,8 @@ impl ConditionReadings {
     /// Describes the values and limits, such as `errorRatio is 2%, of 340 requests over 5m
     /// (threshold: above 1%)`.
     pub(super) fn describe(&self, condition: &AlertCondition, place: usize) -> String {
-        let (reading, signal) = (&self.first.all[place], condition.signal);
+        let reading = &self.first.all[place];
+        let signal = condition.signal;
         match &condition.test {
             ConditionTest::Bound { .. } if signal.unit() == crate::signals::Unit::Fact => reading.why.clone(),
             ConditionTest::Bound { over, bound } => {

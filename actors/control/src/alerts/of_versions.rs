@@ -13,7 +13,8 @@ use crate::signals::ObjectRef;
 const LACKED_MILLIS_MIN: u64 = 30_000;
 
 pub(super) fn findings(state: &State, reports: &[&NodeReport]) -> Vec<Problem> {
-    let (mut fallen, mut lacking) = (BTreeMap::<_, Vec<String>>::new(), BTreeMap::new());
+    let mut fallen = BTreeMap::<_, Vec<String>>::new();
+    let mut lacking = BTreeMap::new();
     for report in reports {
         for version in report.fallbacks.iter().filter_map(|it| named(state, it.model_id, it.ordinal)) {
             fallen.entry(version).or_default().push(report.node_id.to_string());

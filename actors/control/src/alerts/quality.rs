@@ -24,7 +24,8 @@ pub(super) fn readings(cluster: &ClusterView<'_>, metric_name: &str, per: Per, o
     let in_window = |measured: &&MeasuredQuality| u128::from(measured.over_ms) == over.as_millis();
     let measured = cluster.live_reports().flat_map(|report| &report.qualities).filter(in_window);
     let measured: BTreeMap<u64, &MeasuredQuality> = measured.map(|one| (one.model_id, one)).collect();
-    let (state, mut readings) = (cluster.state, Readings { all: Vec::new(), is_complete: true });
+    let state = cluster.state;
+    let mut readings = Readings { all: Vec::new(), is_complete: true };
     let mut open_segments = None;
     let names = all_named(state, KIND).map(|quality| quality.key.name.as_str());
     let names = names.filter(|name| cluster.only_model.is_none_or(|only| only.name.as_str() == *name));

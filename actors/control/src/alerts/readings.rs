@@ -57,7 +57,8 @@ impl<'a> EvaluationContext<'a> {
         reports: &'a [NodeReport],
         absences: &'a dyn Fn(&Model) -> VersionAbsences,
     ) -> Self {
-        let (seen, counted) = (HashMap::new(), HashMap::new());
+        let seen = HashMap::new();
+        let counted = HashMap::new();
         Self {
             kinds,
             state,
@@ -162,7 +163,8 @@ impl<'a> EvaluationContext<'a> {
                 }
                 _ => (counted.is_known.then_some(*rate), recent.requests),
             };
-            let (why, is_incomplete) = (counted.missing.clone(), !counted.missing.is_empty());
+            let why = counted.missing.clone();
+            let is_incomplete = !counted.missing.is_empty();
             Reading { value, requests, why, is_incomplete, ..empty.clone() }
         };
         let all = counted.by_subject.iter().map(reading).collect();
@@ -378,7 +380,8 @@ pub(super) mod tests {
     fn the_windows_of_the_cluster_include_dead_nodes_and_deleted_versions_and_say_what_they_lack() {
         let mut cluster = TestState::default();
         cluster.register("digits");
-        let (leader, dead) = (cluster.join().get(), cluster.join().get());
+        let leader = cluster.join().get();
+        let dead = cluster.join().get();
         let id = cluster.state.models.get("digits").unwrap().id;
         let mut by_version = report(0, &[(id, 90, 0), (id, 0, 30)]).windows.remove(0);
         by_version.counts[1].ordinal = 7;
@@ -408,7 +411,8 @@ pub(super) mod tests {
     #[test]
     fn a_node_is_down_since_its_last_report_by_the_clock_of_the_leader() {
         let mut cluster = TestState::default();
-        let (reported, _never_reported) = (cluster.join().get(), cluster.join());
+        let reported = cluster.join().get();
+        let _never_reported = cluster.join();
         let machine = Machine { unix_us: 3_607_000_000, clock_ahead_us: 3_600_000_000, ..Machine::default() };
         let reports = [NodeReport { node_id: reported, machine: Some(machine), ..NodeReport::default() }];
         let down =

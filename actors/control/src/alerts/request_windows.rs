@@ -30,12 +30,14 @@ struct Places {
 
 impl Counted {
     fn of_subjects(cluster: &ClusterView<'_>, per: Per) -> (Self, Places) {
-        let (mut counted, mut by_id) = (Self::default(), HashMap::new());
+        let mut counted = Self::default();
+        let mut by_id = HashMap::new();
         let mut add = |id: (u64, u64), about: ObjectRef| {
             by_id.insert(id, counted.by_subject.len());
             counted.by_subject.push((Reading::amount(about, None), WindowCounts::default(), 0.0));
         };
-        let (members, models) = (cluster.state.members.iter(), cluster.models());
+        let members = cluster.state.members.iter();
+        let models = cluster.models();
         match per {
             Per::Node => {
                 members.for_each(|member| add((member.node_id.get(), 0), ObjectRef::Node(member.node_id)))

@@ -45,8 +45,11 @@ pub(super) fn update(
     contacts: &Contacts<'_>,
     (now, is_new_leader): (Timestamp, bool),
 ) -> Option<StatusUpdate> {
-    let (resource, policy) = (&*watched.resource, &*watched.policy);
-    let (mut firing, mut pending, mut began) = (Vec::new(), Vec::new(), None::<String>);
+    let resource = &*watched.resource;
+    let policy = &*watched.policy;
+    let mut firing = Vec::new();
+    let mut pending = Vec::new();
+    let mut began = None::<String>;
     for (about, detail) in &resource.details {
         let Some(episode) = Episode::read(detail) else { continue };
         let subjects: &mut Vec<&str> =

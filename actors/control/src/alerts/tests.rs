@@ -118,7 +118,8 @@ impl World {
 
     /// Writes the status of the first alert as the leader would, and returns it.
     fn status(&mut self, reports: &[NodeReport]) -> status::AlertStatus {
-        let (state, live) = (&self.cluster.state, self.nodes.iter().copied().collect());
+        let state = &self.cluster.state;
+        let live = self.nodes.iter().copied().collect();
         let now = Timestamp::from_microsecond(i64::try_from(self.cluster.passed_micros).unwrap()).unwrap();
         let mut context = EvaluationContext::new(KINDS, state, &live, reports, &no_absences);
         let update =
@@ -160,7 +161,8 @@ fn errors(more: Value) -> Value {
 #[test]
 fn a_model_that_fails_is_told_once_and_its_end_once() {
     let mut world = World::new(2, &[("errors", errors(json!({})))]);
-    let (well, ill) = (world.reports(0, 50, 0), world.reports(1, 50, 50));
+    let well = world.reports(0, 50, 0);
+    let ill = world.reports(1, 50, 50);
     world.rounds(3, MINUTE, &well);
     world.rounds(2, MINUTE, &ill);
     assert_eq!(world.take_told(), [""; 0], "it is pending");
@@ -190,7 +192,8 @@ fn clocks_that_jump_neither_hurry_nor_delay_it() {
 fn what_comes_and_goes_is_one_episode() {
     let at_once = json!({ "when": { "signal": "errorRatio", "above": "10%", "minRequests": 10 } });
     let mut world = World::new(1, &[("errors", errors(at_once))]);
-    let (well, ill) = (world.reports(0, 50, 0), world.reports(1, 50, 50));
+    let well = world.reports(0, 50, 0);
+    let ill = world.reports(1, 50, 50);
     let comes_and_goes = |world: &mut World| {
         for _ in 0..50 {
             world.rounds(2, 10 * SECOND, &ill);
@@ -209,7 +212,8 @@ fn what_comes_and_goes_is_one_episode() {
 #[test]
 fn a_thousand_models_that_break_at_once_are_one_message_and_so_is_their_end() {
     let mut world = World::new(1_000, &[("errors", errors(json!({})))]);
-    let (well, ill) = (world.reports(0, 50, 0), world.reports(1_000, 50, 50));
+    let well = world.reports(0, 50, 0);
+    let ill = world.reports(1_000, 50, 50);
     world.rounds(3, 2 * MINUTE, &ill);
     let names = "model m0000, model m0001, model m0002 and 997 more";
     assert_eq!(world.take_told(), [format!("contact:oncall: Alert errors: {names}")]);
@@ -260,7 +264,8 @@ fn a_budget_that_burns_is_noticed_by_two_windows() {
 #[test]
 fn who_silences_an_alert_is_told_once_the_silence_is_over() {
     let mut world = World::new(2, &[("errors", errors(json!({})))]);
-    let (well, ill) = (world.reports(0, 50, 0), world.reports(1, 50, 50));
+    let well = world.reports(0, 50, 0);
+    let ill = world.reports(1, 50, 50);
     world.declare(
         "Silence",
         "errors",
@@ -342,7 +347,8 @@ fn an_alert_that_cannot_fire_is_not_ok() {
 #[test]
 fn occasional_requests_do_not_change_the_status_every_minute() {
     let mut world = World::new(1, &[("errors", errors(json!({ "notify": [] })))]);
-    let (busy, idle) = (world.reports(0, 50, 0), world.reports(0, 0, 0));
+    let busy = world.reports(0, 50, 0);
+    let idle = world.reports(0, 0, 0);
     assert_eq!(world.status(&idle).state, "noData");
     assert_eq!(world.status(&busy).state, "ok");
     world.round(MINUTE, &idle);
@@ -354,7 +360,9 @@ fn occasional_requests_do_not_change_the_status_every_minute() {
 #[test]
 fn a_firing_alert_shows_its_current_value() {
     let mut world = World::new(1, &[("errors", errors(json!({})))]);
-    let (ill, worse, idle) = (world.reports(1, 80, 20), world.reports(1, 25, 75), world.reports(0, 0, 0));
+    let ill = world.reports(1, 80, 20);
+    let worse = world.reports(1, 25, 75);
+    let idle = world.reports(0, 0, 0);
     world.rounds(3, 2 * MINUTE, &ill);
     let shown = |reports| world.findings("alert", reports).concat();
     assert!(shown(&worse).ends_with(": errorRatio is 75%, of 200 requests over 1m (threshold: above 10%)"));
@@ -437,9 +445,12 @@ fn a_quality_alert_needs_the_whole_interval_and_outlasts_a_missing_measurement()
         expected: Expected::Anything,
     };
     world.cluster.apply(Command::Resource(put));
-    let (node, model_id) = (world.nodes[0].get(), world.models[0]);
+    let node = world.nodes[0].get();
+    let model_id = world.models[0];
     let measured = |auc: f64| {
-        let (value, low, high) = (Some(auc), Some(auc - 0.05), Some(auc + 0.05));
+        let value = Some(auc);
+        let low = Some(auc - 0.05);
+        let high = Some(auc + 0.05);
         let group = QualityGroup {
             version: "v1".to_owned(),
             segment: "country".to_owned(),

@@ -63,9 +63,11 @@ mod tests {
         let mut cluster = TestState::default();
         cluster.register("digits");
         cluster.register("other");
-        let (here, gone) = (cluster.join().get(), cluster.join().get());
+        let here = cluster.join().get();
+        let gone = cluster.join().get();
         let id = cluster.state.models.get("digits").unwrap().id;
-        let (live, reports) = (live(&[here]), [report(here, &[(id, 57, 3)])]);
+        let live = live(&[here]);
+        let reports = [report(here, &[(id, 57, 3)])];
         let mut context = EvaluationContext::new(&[], &cluster.state, &live, &reports, &no_absences);
         let found = values(&mut context, "model/digits");
         let error_ratio = found.iter().find(|value| value.signal == "errorRatio").unwrap();

@@ -39,7 +39,8 @@ pub(super) async fn call(
 }
 
 async fn dispatch(posts: &Webhooks, workflow: &Workflow) -> Result<(), DeliveryError> {
-    let (api, token) = (github::api(workflow.url.as_ref()), workflow.token.clone());
+    let api = github::api(workflow.url.as_ref());
+    let token = workflow.token.clone();
     let (api, token) = reading(move || Ok((api.read()?, token.read()?))).await?;
     let path = format!("/repos/{}/actions/workflows/{}/dispatches", workflow.repository, workflow.workflow);
     let branch = workflow.branch.as_deref().unwrap_or("main");
@@ -62,7 +63,8 @@ async fn post(
     let body = json!({
         "automation": name, "run": run.id, "cause": run.run.cause, "version": run.run.version,
     });
-    let (id, body) = (format!("{name}-{}", run.id), body.to_string());
+    let id = format!("{name}-{}", run.id);
+    let body = body.to_string();
     let mut headers =
         signature::headers(&id, starling_timing::since_epoch().as_secs(), &body, secret.as_deref());
     let path: Vec<&str> = run.run.path.iter().map(String::as_str).chain([name]).collect();

@@ -57,7 +57,9 @@ impl AutomationController {
     pub fn new(cluster: &ClusterNode, deploy: Arc<dyn Deploy>) -> Self {
         let consensus = cluster.consensus.clone();
         let sources = SourceSteps::new(cluster.artifacts.clone(), Arc::clone(&deploy));
-        let (posts, news, stop) = (Webhooks::default(), Notify::new(), CancellationToken::new());
+        let posts = Webhooks::default();
+        let news = Notify::new();
+        let stop = CancellationToken::new();
         Self {
             worker: Arc::new(Worker { consensus, sources, deploy, posts, news, stop }),
             steps: Mutex::default(),
@@ -78,13 +80,15 @@ impl AutomationController {
     ) -> Result<String, String> {
         let newer = || "a newer binary has written this automation; update this node".to_owned();
         let one = AutomationState::of(automation).ok_or_else(newer)?;
-        let (sources, (state, now)) = (&self.worker.sources, self.worker.now());
+        let sources = &self.worker.sources;
+        let (state, now) = self.worker.now();
         let mut but = obstacle(&one, &state).map(|obstacle| format!("; but {obstacle}")).unwrap_or_default();
         if one.automation.source().is_none() {
             return Ok(format!("{}{but}", forecast(&one, AutomationRun::default(), &state, now)));
         }
         let resolved = sources.resolve(&one).await.map_err(|error| error.why)?;
-        let (version, fingerprint) = (resolved.default_label.clone(), resolved.fingerprint.clone());
+        let version = resolved.default_label.clone();
+        let fingerprint = resolved.fingerprint.clone();
         let says = format!("{} is {version}", one.automation.shown_source());
         let mut run = AutomationRun { version, fingerprint, ..AutomationRun::default() };
         if let Some(push) = &one.automation.action.push {
@@ -128,7 +132,8 @@ impl AutomationController {
                 }
                 None => continue,
             };
-            let (worker, resource) = (Arc::clone(&self.worker), Arc::clone(&one.resource));
+            let worker = Arc::clone(&self.worker);
+            let resource = Arc::clone(&one.resource);
             let task = tokio::spawn(async move {
                 let mut status = worker.consensus.watch_status();
                 tokio::select! {
@@ -267,7 +272,8 @@ impl Controller for AutomationController {
         let all: Vec<AutomationState> =
             all_of::<Automation>(&state).filter_map(AutomationState::of).collect();
         self.take_steps(&all, &state, now);
-        let (mut details, mut statuses) = (Vec::new(), Vec::new());
+        let mut details = Vec::new();
+        let mut statuses = Vec::new();
         for one in &all {
             statuses.extend(status(one, &state, now));
             details.extend(delete_old_runs(one).chain(adopt_last_run(one)));

@@ -298,7 +298,8 @@ impl Kind for Automation {
             return Err(wrong("secrets", format!("has more than {SECRETS_MAX} entries")));
         }
         if let Some(name) = self.secrets.keys().find(|name| !VARIABLES.contains(&name.as_str())) {
-            let (known, meant) = (VARIABLES.join(", "), did_you_mean(name, VARIABLES));
+            let known = VARIABLES.join(", ");
+            let meant = did_you_mean(name, VARIABLES);
             return Err(wrong(
                 &format!("secrets.{name}"),
                 format!("is not known here; known are {known}{meant}"),

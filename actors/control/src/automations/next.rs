@@ -94,7 +94,8 @@ impl RunOutcome {
 impl AutomationState {
     /// Returns `None` if a newer binary has written the document.
     pub fn of(resource: &Arc<Resource>) -> Option<Self> {
-        let (automation, runs) = (spec_of(resource)?, runs_of(resource));
+        let automation = spec_of(resource)?;
+        let runs = runs_of(resource);
         let document: Value = serde_json::from_str(&resource.document).ok()?;
         let spec =
             fingerprint(SPEC_PARTS.map(|part| document.pointer(part).unwrap_or(&Value::Null).to_string()));
@@ -356,7 +357,8 @@ pub(super) fn end_run(
 /// Whether contacts know of this failure: the same version has failed in the same way before, or nothing has worked
 /// since. Thus an alias that moves back and forth is reported once.
 fn is_known(one: &AutomationState, run: &RunRecord, why: &str) -> bool {
-    let (version, mut has_worked) = (&run.run.version, false);
+    let version = &run.run.version;
+    let mut has_worked = false;
     one.before(run).any(|before| {
         has_worked |= before.run.state == RunState::Done;
         let is_same = if version.is_empty() { !has_worked } else { before.run.why == why };

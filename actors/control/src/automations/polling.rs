@@ -48,7 +48,8 @@ pub(super) fn on_resolved(
     resolved: &ResolvedSource,
     now: StepTime,
 ) -> Option<DetailUpdate> {
-    let (version, fingerprint) = (resolved.default_label.clone(), resolved.fingerprint.clone());
+    let version = resolved.default_label.clone();
+    let fingerprint = resolved.fingerprint.clone();
     let Some(open) = one.open() else {
         let mut cause = format!("{} is {version}", one.automation.shown_source());
         match one.runs.last() {
@@ -138,8 +139,8 @@ fn end_like(one: &AutomationState, open: &RunRecord, last: &AutomationRun, now: 
 
 /// Notes a failed poll. After the contacts were notified, only a new reason is written to the log.
 pub(super) fn on_failure(one: &AutomationState, why: &str, now: StepTime) -> Option<DetailUpdate> {
-    let (known, why) =
-        (PollFailure::of(&one.resource).unwrap_or_default(), shortened(why, WHY_CHARACTERS_MAX));
+    let known = PollFailure::of(&one.resource).unwrap_or_default();
+    let why = shortened(why, WHY_CHARACTERS_MAX);
     if known.failures >= FAILURES_BEFORE_NOTIFYING {
         if why == known.why {
             return None;

@@ -132,7 +132,8 @@ impl RunRecord {
 /// Returns all runs that the log has kept, the oldest first.
 pub fn runs_of(automation: &Resource) -> Vec<RunRecord> {
     let runs = automation.details.iter().filter_map(|(about, detail)| {
-        let (id, run) = (about.strip_prefix("run ")?.to_owned(), serde_json::from_str(&detail.text).ok()?);
+        let id = about.strip_prefix("run ")?.to_owned();
+        let run = serde_json::from_str(&detail.text).ok()?;
         Some(RunRecord { id, run, index: detail.index, changed_at: detail.at.as_micros() })
     });
     runs.collect()

@@ -44,7 +44,8 @@ impl SourceSteps {
 
     /// Returns whether a poll is due, and if so schedules the one after it.
     pub(super) fn take_turn(&self, one: &AutomationState) -> bool {
-        let (mut polls, now) = (self.polls.lock(), Instant::now());
+        let mut polls = self.polls.lock();
+        let now = Instant::now();
         let next_poll = &mut polls.entry(one.resource.revision).or_default().next_poll;
         let is_due = next_poll.is_none_or(|next| next <= now);
         if is_due {
@@ -76,7 +77,8 @@ impl SourceSteps {
         let known =
             one.runs.iter().rev().map(|known| known.run.fingerprint.as_str()).find(|known| !known.is_empty());
         let stability = (known.unwrap_or_default(), one.automation.every().clamp(QUIET_MIN, QUIET_MAX));
-        let (folder, revision) = (self.scratch_folder().await?, one.resource.revision);
+        let folder = self.scratch_folder().await?;
+        let revision = one.resource.revision;
         let mut poller = self.polls.lock().entry(revision).or_default().poller.clone();
         let stable = Box::pin(poller.stable(&source, first, &config, folder.path(), stability)).await;
         self.polls.lock().entry(revision).or_default().poller = poller;
@@ -100,10 +102,13 @@ impl SourceSteps {
             return Ok(PushOutcome { label: live.label.to_string(), ordinal: Some(live.ordinal) });
         }
         let (source, config) = self.source(one).await?;
-        let (folder, scratch) = (self.scratch_folder().await?, self.scratch_folder().await?);
+        let folder = self.scratch_folder().await?;
+        let scratch = self.scratch_folder().await?;
         let files = source.fetch(resolved, &config, folder.path()).await?;
         let model = push.model.parse::<ModelName>().map_err(StepError::permanent)?;
-        let (files, scratch, code) = (files.as_path(), scratch.path(), push.code);
+        let files = files.as_path();
+        let scratch = scratch.path();
+        let code = push.code;
         let version = NewVersion { model: &model, files, scratch, source: resolved, code, dry_run };
         self.deploy.push(one.name(), version).await.map_err(|error| {
             // The temporary files are gone when somebody reads the reason.

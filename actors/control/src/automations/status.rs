@@ -76,7 +76,8 @@ pub(super) fn obstacle(one: &AutomationState, state: &State) -> Option<String> {
 
 /// Returns what is wrong if the automation names an alert or a template that is not declared.
 fn missing(one: &AutomationState, state: &State) -> Option<String> {
-    let (when, rollout) = (&one.automation.when, one.automation.action.rollout.as_ref());
+    let when = &one.automation.when;
+    let rollout = one.automation.action.rollout.as_ref();
     let alert = when.alert.as_deref().filter(|name| !is_declared::<Alert>(state, name));
     let template = rollout.map(|rollout| rollout.template.as_str());
     let template = template.filter(|name| !is_declared::<Template>(state, name));

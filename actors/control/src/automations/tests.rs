@@ -66,7 +66,9 @@ impl World {
     /// Lets a minute pass, and takes the next step as the leader does. `source` is what the registry answers.
     fn round(&mut self, source: Result<&str, &str>) {
         self.cluster.passed_micros += MINUTE_MICROS;
-        let (one, now, state) = (self.one(), self.now(), self.cluster.state.clone());
+        let one = self.one();
+        let now = self.now();
+        let state = self.cluster.state.clone();
         let begun = begin_for_alert(&one, &state, now).or_else(|| begin_for_correction(&one, now));
         let mut news: Vec<DetailUpdate> = begun.into_iter().chain(delete_old_runs(&one)).collect();
         news.extend(adopt_last_run(&one));
@@ -137,7 +139,8 @@ impl World {
 
     /// Starts a run as a webhook does, or `again` as a person does.
     fn start_run(&mut self, again: bool) {
-        let (one, after) = (self.one(), self.cluster.index);
+        let one = self.one();
+        let after = self.cluster.index;
         let run = AutomationRun { cause: "ann".to_owned(), again, after, ..AutomationRun::default() };
         let (_, update) = begin_run(&one.resource, &one.runs, run, self.now().wall);
         self.cluster.apply(Command::Resource(ResourceCommand::SetDetails { details: vec![update] }));
@@ -359,7 +362,8 @@ fn an_alert_starts_training_once_and_never_by_the_rollouts_that_follow() {
         let alert = world.cluster.state.resources.get(&key).unwrap();
         let after = alert.details.get(about).map(|known| known.index).unwrap_or_default();
         let text = json!({ "state": "firing", "since": since, "why": "it drifts" }).to_string().into();
-        let (uid, about) = (alert.uid, about.into());
+        let uid = alert.uid;
+        let about = about.into();
         let detail = DetailUpdate { key, uid, about, after, text, is_last: false };
         world.cluster.apply(Command::Resource(ResourceCommand::SetDetails { details: vec![detail] }));
     };
@@ -469,7 +473,8 @@ fn mistakes_are_named_with_their_path() {
         let token = json!({ "env": "T" });
         json!({ "github": { "repository": repository, "workflow": workflow, "token": token } })
     };
-    let (mlflow, webhook) = (json!({ "mlflow": "churn@champion" }), json!({ "webhook": {} }));
+    let mlflow = json!({ "mlflow": "churn@champion" });
+    let webhook = json!({ "webhook": {} });
     for (when, action, expected) in [
         (json!({}), push.clone(), "spec.when: must name one of mlflow, source, alert and webhook"),
         (json!({ "mlflow": "a@b", "alert": "c" }), push.clone(), "spec.when: must name one of"),

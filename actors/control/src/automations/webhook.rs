@@ -51,7 +51,8 @@ pub fn signer(secret: &str, headers: &HeaderMap, body: &[u8], now: Timestamp) ->
         return is_valid("", hex::decode(signature.strip_prefix("sha256=")?).ok()?).then_some("github");
     }
     let signature = STANDARD.decode(text(headers, MLFLOW_SIGNATURE)?.strip_prefix("v1,")?).ok()?;
-    let (delivery, time) = (text(headers, MLFLOW_DELIVERY)?, text(headers, MLFLOW_TIMESTAMP)?);
+    let delivery = text(headers, MLFLOW_DELIVERY)?;
+    let time = text(headers, MLFLOW_TIMESTAMP)?;
     let is_recent = now.as_second().abs_diff(time.parse().ok()?) <= SIGNATURE_AGE_MAX_SECONDS;
     (is_recent && is_valid(&format!("{delivery}.{time}."), signature)).then_some("mlflow")
 }
@@ -91,7 +92,8 @@ impl WebhookCall {
     }
 
     fn mismatch(&self, trigger: Option<&WebhookTrigger>) -> Option<&'static str> {
-        let (event, action) = (self.event.as_str(), self.payload["action"].as_str().unwrap_or_default());
+        let event = self.event.as_str();
+        let action = self.payload["action"].as_str().unwrap_or_default();
         let work = &self.payload[event];
         if WORK_EVENTS.contains(&event) && (action != "completed" || work["conclusion"] != "success") {
             return Some("only a workflow or check that has completed successfully starts a run");
@@ -185,7 +187,8 @@ mod tests {
             let run = json!({ "conclusion": conclusion, "name": name, "head_branch": branch });
             json!({ "action": action, "workflow_run": run }).to_string()
         };
-        let (all, chosen) = (json!({}), json!({ "workflows": ["tests"], "branches": ["main"] }));
+        let all = json!({});
+        let chosen = json!({ "workflows": ["tests"], "branches": ["main"] });
         let releases = json!({ "events": ["release.published"] });
         for (filter, event, body, starts) in [
             (&all, "workflow_run", workflow("completed", "success", "lint", "draft"), true),

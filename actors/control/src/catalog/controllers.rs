@@ -38,16 +38,19 @@ impl ResourceControllers {
         deploy: Arc<dyn Deploy>,
         node_url: String,
     ) -> Result<Self, prometheus::Error> {
-        let (reports, tasks) = (inference.reports(), TaskSupervisor::default());
+        let reports = inference.reports();
+        let tasks = TaskSupervisor::default();
         let dispatcher =
             Arc::new(NotificationDispatcher::new(cluster.consensus.clone(), Arc::clone(reports), node_url));
-        let (consensus, contacts) = (cluster.consensus.clone(), Arc::clone(&dispatcher));
+        let consensus = cluster.consensus.clone();
+        let contacts = Arc::clone(&dispatcher);
         tasks.supervise("contacts", move || controller::run(consensus.clone(), Arc::clone(&contacts)));
         let looking = Arc::clone(&dispatcher);
         tasks.supervise("secrets of contacts", move || Arc::clone(&looking).watch_secrets());
         let alerts =
             Arc::new(AlertController::new(KINDS, cluster, inference, Arc::clone(&dispatcher), registry)?);
-        let (consensus, judging) = (cluster.consensus.clone(), Arc::clone(&alerts));
+        let consensus = cluster.consensus.clone();
+        let judging = Arc::clone(&alerts);
         tasks.supervise("alerts", move || controller::run(consensus.clone(), Arc::clone(&judging)));
         tasks.supervise("standing alerts", move || Arc::clone(&alerts).repeat());
         let scaling = ScaleController::new(cluster, reports, registry)?;
@@ -56,10 +59,11 @@ impl ResourceControllers {
         let consensus = cluster.consensus.clone();
         tasks.supervise("jobs", move || controller::run(consensus.clone(), Arc::clone(&deciding)));
         let automations = Arc::new(AutomationController::new(cluster, deploy));
-        let (consensus, looking) = (cluster.consensus.clone(), Arc::clone(&automations));
+        let consensus = cluster.consensus.clone();
+        let looking = Arc::clone(&automations);
         tasks.supervise("automations", move || controller::run(consensus.clone(), Arc::clone(&looking)));
-        let (consensus, pruning) =
-            (cluster.consensus.clone(), Arc::new(RetentionController::new(cluster, inference)));
+        let consensus = cluster.consensus.clone();
+        let pruning = Arc::new(RetentionController::new(cluster, inference));
         tasks.supervise("old versions", move || controller::run(consensus.clone(), Arc::clone(&pruning)));
         let runner = JobRunner::new(cluster, inference, jobs);
         tasks.supervise("work for jobs", move || Arc::clone(&runner).run());

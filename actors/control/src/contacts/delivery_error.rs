@@ -179,7 +179,8 @@ mod tests {
     fn a_mailbox_that_is_gone_is_named_and_only_those_that_may_take_it_later_are_tried_again() {
         let of = |names: &[&str]| names.iter().map(|name| ((*name).to_owned(), "no".to_owned())).collect();
         let missed = |later: &[&str], never: &[&str]| UndeliveredMail { later: of(later), never: of(never) };
-        let (first, second) = (missed(&["slow"], &["gone"]), missed(&["slow"], &[]));
+        let first = missed(&["slow"], &["gone"]);
+        let second = missed(&["slow"], &[]);
         for (before, now, has_told, expected, again) in [
             (missed(&[], &[]), missed(&[], &[]), true, "", false),
             (

@@ -49,7 +49,8 @@ pub struct NotificationDispatcher {
 
 impl NotificationDispatcher {
     pub fn new(consensus: Consensus, reports: Arc<NodeReports>, node_url: String) -> Self {
-        let (posts, news) = (Webhooks::default(), Notify::new());
+        let posts = Webhooks::default();
+        let news = Notify::new();
         let missing: Arc<Mutex<BTreeMap<LogIndex, String>>> = Arc::default();
         let reported = Arc::clone(&missing);
         reports.add_section(move |report| report.missing_secrets = missing_secrets(&reported));
@@ -159,7 +160,8 @@ impl NotificationDispatcher {
                 self.posts.post(&url, &[], slack::body(message).to_string()).await
             }
             Contact::Webhook(Webhook { url, secret }) => {
-                let (url, secret) = (url.clone(), secret.clone());
+                let url = url.clone();
+                let secret = secret.clone();
                 let read =
                     reading(move || Ok((url.read()?, secret.map(|secret| secret.read()).transpose()?)));
                 let (url, secret) = read.await?;
@@ -173,7 +175,8 @@ impl NotificationDispatcher {
                 self.posts.post(&url, &headers, body).await
             }
             Contact::PagerDuty(service) => {
-                let (host, key) = (service.host(), service.routing_key.clone());
+                let host = service.host();
+                let key = service.routing_key.clone();
                 let (host, key) = reading(move || Ok((host.read()?, key.read()?))).await?;
                 let url = below(&host, "/v2/enqueue");
                 for event in pagerduty::events(message, &key, cluster) {
@@ -189,9 +192,11 @@ impl NotificationDispatcher {
                 self.posts.post(&below(&url, "/api/v2/alerts"), &[], alerts).await
             }
             Contact::GitHub(repository) => {
-                let (api, token) = (github::api(repository.url.as_ref()), repository.token.clone());
+                let api = github::api(repository.url.as_ref());
+                let token = repository.token.clone();
                 let (api, token) = reading(move || Ok((api.read()?, token.read()?))).await?;
-                let (url, body) = (below(&api, &repository.path()), repository.body(message));
+                let url = below(&api, &repository.path());
+                let body = repository.body(message);
                 self.posts.post_following_redirects(&url, &github::headers(&token), body.to_string()).await
             }
             Contact::Email(email) => {
@@ -207,7 +212,8 @@ impl NotificationDispatcher {
         let mut applied = self.consensus.watch_applied();
         loop {
             let state = Arc::clone(&applied.borrow_and_update().state);
-            let (looking, began) = (Arc::clone(&state), Instant::now());
+            let looking = Arc::clone(&state);
+            let began = Instant::now();
             if let Ok(missing) = tokio::task::spawn_blocking(move || unreadable(&looking)).await {
                 *self.missing.lock() = missing;
             }
@@ -270,7 +276,8 @@ impl Controller for NotificationDispatcher {
     const INTERVAL: Duration = LOOK_EVERY;
 
     async fn reconcile(&self, state: &Arc<State>) -> Vec<ResourceCommand> {
-        let (looking, leader) = (Arc::clone(state), self.consensus.node_id());
+        let looking = Arc::clone(state);
+        let leader = self.consensus.node_id();
         let unreadable = tokio::task::spawn_blocking(move || unreadable(&looking)).await.unwrap_or_default();
         let here = |(revision, why)| (revision, format!("node {leader}, the leader: {why}"));
         let unreadable = unreadable.into_iter().map(here).collect();

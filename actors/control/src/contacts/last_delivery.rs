@@ -71,7 +71,8 @@ impl LastDelivery {
         };
         let why = outcome.as_ref().err().map(ToString::to_string).unwrap_or_default();
         let thread = if message.entry.is_some() { message.about.clone() } else { String::new() };
-        let (why, revision) = (shortened(&why, WHY_CHARACTERS_MAX), told.revision.get());
+        let why = shortened(&why, WHY_CHARACTERS_MAX);
+        let revision = told.revision.get();
         let after_status = ContactStatus::of(now).map(|status| status.since).unwrap_or_default();
         Self { state, why, revision, entry: message.entry, thread, after_status }
     }
@@ -127,6 +128,7 @@ pub(super) fn changed(
 /// Replaces the result that `contact` has, but no later one.
 pub(super) fn update(contact: &Resource, text: Arc<str>, is_last: bool) -> DetailUpdate {
     let after = contact.details.get(LAST_MESSAGE).map(|detail| detail.index).unwrap_or_default();
-    let (key, uid) = (contact.key.clone(), contact.uid);
+    let key = contact.key.clone();
+    let uid = contact.uid;
     DetailUpdate { key, uid, about: LAST_MESSAGE.into(), after, text, is_last }
 }

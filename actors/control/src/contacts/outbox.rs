@@ -99,7 +99,8 @@ impl Queue {
         let ended = self.notifications.iter().skip(from).filter(|(notification, _)| ends(notification));
         let ended = ended.map(|(notification, _)| &notification.message.about);
         let ended: Vec<String> = ended.filter(|about| begun.contains(about)).cloned().collect();
-        let (before, mut place) = (self.notifications.len(), 0);
+        let before = self.notifications.len();
+        let mut place = 0;
         self.notifications.retain(|(notification, _)| {
             place += 1;
             place <= from || !ended.contains(&notification.message.about)
@@ -185,7 +186,8 @@ impl Outbox {
         };
         let is_reached = queue.unanswered >= UNANSWERED_TRIES_MAX
             || !answer.as_ref().is_err_and(DeliveryError::is_retryable);
-        (queue.unanswered, queue.missed) = (0, UndeliveredMail::default());
+        queue.unanswered = 0;
+        queue.missed = UndeliveredMail::default();
         if is_reached {
             queue.backoff.reset();
             queue.wait = Duration::ZERO;
@@ -239,7 +241,8 @@ mod tests {
 
     #[test]
     fn an_end_finds_room_where_nothing_else_does() {
-        let (mut outbox, now) = (Outbox::default(), Instant::now());
+        let mut outbox = Outbox::default();
+        let now = Instant::now();
         let waits = (0..WAITING_FOR_ONE_MAX as u64).all(|index| outbox.add(notification(index, SLOW), now));
         assert!(waits && !outbox.add(notification(1_000, SLOW), now));
         let end = Notification { message: example(SubjectState::Over), ..notification(1_001, SLOW) };
@@ -248,7 +251,8 @@ mod tests {
 
     #[test]
     fn who_cannot_be_reached_is_told_in_order_once_it_can_and_holds_nobody_up() {
-        let (mut outbox, now) = (Outbox::default(), Instant::now());
+        let mut outbox = Outbox::default();
+        let now = Instant::now();
         for (index, url) in [(1, SLOW), (2, SLOW), (3, WELL), (4, WELL)] {
             assert!(outbox.add(notification(index, url), now));
         }
@@ -268,7 +272,8 @@ mod tests {
 
     #[test]
     fn who_says_when_to_come_again_is_left_alone_until_then() {
-        let (mut outbox, now) = (Outbox::default(), Instant::now());
+        let mut outbox = Outbox::default();
+        let now = Instant::now();
         outbox.add(notification(1, SLOW), now);
         for (asked_for, wait) in [(20, 20), (86_400, 3_600)] {
             next(&mut outbox);
@@ -282,7 +287,8 @@ mod tests {
 
     #[test]
     fn what_may_pass_is_tried_for_a_day_and_what_is_refused_once() {
-        let (mut outbox, now) = (Outbox::default(), Instant::now());
+        let mut outbox = Outbox::default();
+        let now = Instant::now();
         for index in 1..=3 {
             outbox.add(notification(index, SLOW), now);
         }
@@ -300,7 +306,8 @@ mod tests {
 
     #[test]
     fn what_has_arrived_and_gets_no_answer_is_told_three_times_and_holds_the_next_up_no_longer() {
-        let (mut outbox, now) = (Outbox::default(), Instant::now());
+        let mut outbox = Outbox::default();
+        let now = Instant::now();
         outbox.add(notification(1, SLOW), now);
         outbox.add(notification(2, SLOW), now);
         let slow = Err(DeliveryError::Unanswered(Duration::ZERO));
@@ -318,7 +325,8 @@ mod tests {
 
     #[test]
     fn only_mailboxes_that_missed_a_mail_are_written_to_again() {
-        let (mut outbox, now) = (Outbox::default(), Instant::now());
+        let mut outbox = Outbox::default();
+        let now = Instant::now();
         outbox.add(notification(1, SLOW), now);
         outbox.add(notification(2, SLOW), now);
         let of = |name: &str| [(name.to_owned(), "no".to_owned())].into();
@@ -355,7 +363,8 @@ mod tests {
             let message = Message { about: about.to_owned(), alerts: vec![alert], ..example(condition) };
             Notification { message, ..notification(index, SLOW) }
         };
-        let (mut outbox, now) = (Outbox::default(), Instant::now());
+        let mut outbox = Outbox::default();
+        let now = Instant::now();
         outbox.add(alert(1, "alert/1", SubjectState::Problem), now);
         outbox.add(alert(2, "alert/2", SubjectState::Problem), now);
         assert_eq!(next(&mut outbox).len(), 1);
@@ -398,7 +407,8 @@ mod tests {
 
     #[test]
     fn no_more_wait_than_there_is_room_for() {
-        let (mut outbox, now) = (Outbox::default(), Instant::now());
+        let mut outbox = Outbox::default();
+        let now = Instant::now();
         let accepted = (0..200).filter(|index| outbox.add(notification(*index, SLOW), now)).count();
         assert_eq!(accepted, WAITING_FOR_ONE_MAX);
         let others =

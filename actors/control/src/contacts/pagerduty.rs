@@ -58,7 +58,8 @@ pub(super) fn events(message: &Message, routing_key: &str, source: &str) -> Vec<
         trigger["links"] = json!([{ "href": runbook, "text": "Runbook" }]);
     }
     if let Some(url) = message.url() {
-        (trigger["client"], trigger["client_url"]) = (json!("Starling"), json!(url));
+        trigger["client"] = json!("Starling");
+        trigger["client_url"] = json!(url);
     }
     if is_test { vec![trigger, resolve] } else { vec![trigger] }
 }

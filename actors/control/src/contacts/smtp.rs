@@ -69,7 +69,8 @@ impl SmtpServer<'_> {
         let mut connection = self.connect(from.domain()).await?;
         let mut missed = UndeliveredMail::default();
         let speaks = |extension| connection.server_info().supports_feature(extension);
-        let (speaks_utf_8, speaks_8_bit) = (speaks(Extension::SmtpUtfEight), speaks(Extension::EightBitMime));
+        let speaks_utf_8 = speaks(Extension::SmtpUtfEight);
+        let speaks_8_bit = speaks(Extension::EightBitMime);
         let (to, unwritable): (Vec<Mailbox>, Vec<Mailbox>) =
             to.into_iter().partition(|to| speaks_utf_8 || is_ascii(&to.email));
         for to in unwritable {

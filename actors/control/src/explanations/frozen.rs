@@ -120,7 +120,8 @@ mod tests {
         // It is not ready yet.
         cluster.register("churn");
         let key = ResourceKey { kind: "Factors".parse().unwrap(), name: "churn".parse().unwrap() };
-        let (document, expected) = ("{}".into(), Expected::Anything);
+        let document = "{}".into();
+        let expected = Expected::Anything;
         cluster.apply(Command::Resource(ResourceCommand::Put {
             key,
             document,
@@ -130,7 +131,8 @@ mod tests {
         let factors = |background: &str| -> Factors {
             serde_json::from_value(serde_json::json!({ "background": background })).unwrap()
         };
-        let (first, other) = (factors("SELECT * FROM churn"), factors("SELECT * FROM churn WHERE row = 0"));
+        let first = factors("SELECT * FROM churn");
+        let other = factors("SELECT * FROM churn WHERE row = 0");
         let labels = |cluster: &TestState, factors: &Factors| {
             let missing = missing(&declared(cluster), factors, cluster.state.models.get("churn").unwrap());
             missing.iter().map(|version| version.label.to_string()).collect::<Vec<_>>()

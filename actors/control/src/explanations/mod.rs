@@ -78,7 +78,8 @@ fn usual_top() -> u32 {
 impl Factors {
     pub fn options(&self) -> FactorOptions {
         let class = self.class.as_ref().map(ClassLabel::text);
-        let (output, groups) = (self.output.clone(), self.groups.clone());
+        let output = self.output.clone();
+        let groups = self.groups.clone();
         FactorOptions { output, class, direction: self.direction.unwrap_or_default(), groups }
     }
 

@@ -32,7 +32,8 @@ impl RewardAccount {
     pub(super) fn open(files: &[String], folder: String, stored: &StoredAccount) -> Self {
         let mut times = DecisionTimes::default();
         stored.marks.iter().for_each(|mark| times.mark(mark.into()));
-        let (newest, told) = (decision_number(stored.newest), decision_number(stored.told));
+        let newest = decision_number(stored.newest);
+        let told = decision_number(stored.told);
         Self { rewarded: RewardIndex::open(files, folder), times, newest, told }
     }
 

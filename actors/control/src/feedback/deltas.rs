@@ -188,7 +188,8 @@ mod tests {
         let elsewhere = Feedback { decision: decision(99), ..named.clone() };
         assert_eq!(cluster_of(&named), cluster_of(&elsewhere));
         assert_eq!(cluster_of(&named), (xxh3_64(b"alice") & 0xff) as u8);
-        let (mut one, mut other) = (feedback(1), feedback(2));
+        let mut one = feedback(1);
+        let mut other = feedback(2);
         other.decision.arm = one.decision.arm;
         assert_eq!(cluster_of(&one), cluster_of(&other));
         one.decision.arm = None;

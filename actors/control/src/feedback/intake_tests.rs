@@ -93,7 +93,8 @@ impl ReplicatedLog for Seat {
 
     async fn deltas(&self, from: LogIndex) -> Result<Option<DeltasPage>, String> {
         let place = from.get().max(self.world.forgotten.load(Ordering::SeqCst));
-        let (index, next) = (LogIndex::new(place), LogIndex::new(place + 1));
+        let index = LogIndex::new(place);
+        let next = LogIndex::new(place + 1);
         let previous = place.checked_sub(1).map(LogIndex::new);
         let history = self.world.history.lock();
         Ok(history.get(place as usize).map(|credits| {
@@ -153,7 +154,8 @@ impl World {
             outbox_bytes_max,
             flush_interval: FLUSH_INTERVAL_MIN,
         };
-        let (service, registry) = (PeerFeedbackService::default(), prometheus::Registry::new());
+        let service = PeerFeedbackService::default();
+        let registry = prometheus::Registry::new();
         let counts = NodeCounts {
             decided: Arc::new(|| 1_000_000),
             answered: Arc::new(Traffic::default),
@@ -340,8 +342,8 @@ async fn the_log_gets_at_most_four_entries_per_second_whatever_the_traffic() {
         tell(&home, &items, false).await.unwrap();
     }
     world.wait_for_count(sequence).await;
-    let (entries, quarters) =
-        (world.entries.load(Ordering::SeqCst), began.elapsed().as_millis() as u64 / 250);
+    let entries = world.entries.load(Ordering::SeqCst);
+    let quarters = began.elapsed().as_millis() as u64 / 250;
     assert!((2..=quarters + 1).contains(&entries), "{entries} entries in {quarters} quarters of a second");
 }
 

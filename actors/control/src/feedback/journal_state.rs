@@ -49,7 +49,8 @@ impl JournalState {
         home: NodeId,
         unnamed: DecisionNumber,
     ) -> io::Result<Option<Self>> {
-        let (mut sealed, mut open) = (VecDeque::new(), Delta::default());
+        let mut sealed = VecDeque::new();
+        let mut open = Delta::default();
         for stored in &checkpoint.deltas {
             let Some(delta) = stored.delta() else { return Ok(None) };
             if stored.number < checkpoint.next_delta {
@@ -65,7 +66,8 @@ impl JournalState {
         });
         let own =
             StoredAccount { marks: checkpoint.marks.clone(), ..checkpoint.own.clone().unwrap_or_default() };
-        let (files, mut inherited) = (disk.list()?, BTreeMap::new());
+        let files = disk.list()?;
+        let mut inherited = BTreeMap::new();
         for stored in &checkpoint.inherited {
             let of = NodeId::new(stored.home);
             inherited.insert(of, InheritedAccount::open(&files, of, stored));
@@ -224,7 +226,8 @@ impl JournalState {
         delta.credited_of(self.home);
         for (home, credited) in delta.credited_mut() {
             let account = self.account(disk, home)?;
-            (credited.before, credited.newest) = (account.told, account.newest);
+            credited.before = account.told;
+            credited.newest = account.newest;
             account.told = account.newest;
         }
         self.sealed.push_back(SealedDelta { number, delta });

@@ -73,7 +73,8 @@ impl ParsedFeedback {
             RequestRef::Decision(decision)
                 if is_click && label.item.is_some() && decision.node != BATCH_NODE =>
             {
-                let (said, observed_unix_micros) = (label.said.clone(), label.observed_unix_micros);
+                let said = label.said.clone();
+                let observed_unix_micros = label.observed_unix_micros;
                 let item = label.item.as_ref().map(|id| fingerprint(id.as_bytes()));
                 Self::Click(
                     label,

@@ -144,7 +144,8 @@ impl FeedbackHandle {
         registry: &prometheus::Registry,
     ) -> Result<Self, FeedbackError> {
         let consensus = cluster.consensus.clone();
-        let (this_node, boot) = (consensus.node_id(), consensus.boot());
+        let this_node = consensus.node_id();
+        let boot = consensus.boot();
         let replicated = Arc::new(ConsensusLog::new(consensus, cluster.events()));
         let forwarder = Arc::new(PeerForwarder { peers: cluster.peers.clone() });
         Self::start_with(this_node, boot, replicated, forwarder, peer_service, counts, config, registry)
@@ -238,8 +239,8 @@ impl FeedbackHandle {
         self.sender.send_all().await?;
         for home in store.waiting().await? {
             while let Some(parcel) = store.first(home, delivery::ITEMS_PER_BATCH).await? {
-                let (state, health) =
-                    (cluster.consensus.applied().state, cluster.peers.health().borrow().clone());
+                let state = cluster.consensus.applied().state;
+                let health = cluster.peers.health().borrow().clone();
                 let to = custodian(&state, &health, cluster.consensus.node_id());
                 let to = to.map_err(FeedbackError::Unavailable)?;
                 let kept = peer_service::enqueue_at(&cluster.peers, to, home, parcel.items).await;

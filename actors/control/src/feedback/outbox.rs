@@ -84,7 +84,8 @@ impl<D: FileStore> FeedbackOutbox<D> {
             .iter()
             .map(|item| StoredFeedback::new(item, Disposition::Stored, unix_micros).encode_to_vec())
             .collect();
-        let (bytes, more) = (self.bytes(), records.iter().map(|record| record_bytes(record)).sum::<u64>());
+        let bytes = self.bytes();
+        let more = records.iter().map(|record| record_bytes(record)).sum::<u64>();
         if bytes + more > self.bytes_max {
             return Ok(Err(OutboxFull { bytes, bytes_max: self.bytes_max }));
         }

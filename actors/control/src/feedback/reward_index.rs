@@ -204,7 +204,8 @@ fn bit_of(sequence: u64) -> u32 {
 /// Splits runs by chunk. Returns each chunk with its first and last bit.
 fn parts(runs: &RangeSet) -> impl Iterator<Item = (u64, u32, u32)> {
     runs.iter().flat_map(|(first, last)| {
-        let (first_chunk, last_chunk) = (first >> CHUNK_BITS, last >> CHUNK_BITS);
+        let first_chunk = first >> CHUNK_BITS;
+        let last_chunk = last >> CHUNK_BITS;
         (first_chunk..=last_chunk).map(move |chunk| {
             let from = if chunk == first_chunk { bit_of(first) } else { 0 };
             let until = if chunk == last_chunk { bit_of(last) } else { bit_of(u64::MAX) };
@@ -221,7 +222,8 @@ impl ChunkId {
 
     fn of_file(folder: &str, name: &str) -> Option<Self> {
         let mut parts = name.strip_prefix(folder)?.strip_prefix('/')?.splitn(3, '-');
-        let (boot, chunk) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+        let boot = parts.next()?.parse().ok()?;
+        let chunk = parts.next()?.parse().ok()?;
         let metric = parts.next().map(str::parse).transpose().ok()?;
         Some(Self { boot, chunk, metric })
     }
@@ -325,7 +327,8 @@ mod tests {
     fn whole_chunks_are_forgotten_and_no_bit_of_another() {
         let mut disk = MemoryStore::default();
         let mut bits = open(&disk);
-        let (old, young) = ((1 << CHUNK_BITS) - 1, 1 << CHUNK_BITS);
+        let old = (1 << CHUNK_BITS) - 1;
+        let young = 1 << CHUNK_BITS;
         for (boot, sequence) in [(1, old), (1, young), (2, old)] {
             bits.set_rewarded(&disk, &key(boot, sequence)).unwrap();
         }

@@ -351,8 +351,8 @@ impl<D: FileStore> RewardJournal<D> {
 
     /// Makes the next checkpoint close the last segments, if they have been open for long.
     fn roll_if_due(&mut self, log_time: LogTime) {
-        let (now, every) =
-            (log_time.as_micros(), (self.limits.horizon / ROLLS_PER_HORIZON).as_micros() as u64);
+        let now = log_time.as_micros();
+        let every = (self.limits.horizon / ROLLS_PER_HORIZON).as_micros() as u64;
         let since = *self.open_since.get_or_insert_with(|| self.rolls.last().map_or(now, |roll| roll.at));
         let is_empty = self.journal.end().byte + self.aside.end().byte == 0;
         // A checkpoint would hide that the home has lost its files.
@@ -362,9 +362,11 @@ impl<D: FileStore> RewardJournal<D> {
         if self.aside.end().byte > 0 {
             self.aside.begin_segment();
         }
-        let (journal_segment, aside_segment) = (self.journal.last_segment() + 1, self.aside.last_segment());
+        let journal_segment = self.journal.last_segment() + 1;
+        let aside_segment = self.aside.last_segment();
         self.rolls.push(Roll { at: now, journal_segment, aside_segment });
-        (self.open_since, self.checkpoint_due) = (Some(now), true);
+        self.open_since = Some(now);
+        self.checkpoint_due = true;
     }
 
     /// Removes the segments whose decisions are too old to be rewarded or retracted.

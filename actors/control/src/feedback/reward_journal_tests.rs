@@ -193,8 +193,10 @@ proptest! {
         boots in prop::collection::vec((prop::collection::vec(1_u64..9, 0..6), 1_u32..30, any::<u8>()), 1..4),
         by_unit in any::<bool>(),
     ) {
-        let (ledger, at) = (OneRollout { by_decision: true, ..ROLLOUT }, LogTime::from_micros(1_000_000));
-        let (mut disk, mut clicks) = (MemoryStore::default(), Vec::new());
+        let ledger = OneRollout { by_decision: true, ..ROLLOUT };
+        let at = LogTime::from_micros(1_000_000);
+        let mut disk = MemoryStore::default();
+        let mut clicks = Vec::new();
         for (boot, (rounds, operations, kept)) in (1..).zip(&boots) {
             let mut home = RewardJournal::open(disk.clone(), HOME, boot, LIMITS).unwrap();
             home.resume_after(0).unwrap();
@@ -414,7 +416,9 @@ fn a_home_that_has_lost_its_files_goes_on_where_the_log_is() {
 
 #[test]
 fn a_home_on_an_older_disk_counts_new_rewards_and_no_old_one_twice() {
-    let (older, disk, mut log) = (MemoryStore::default(), MemoryStore::default(), Log::default());
+    let older = MemoryStore::default();
+    let disk = MemoryStore::default();
+    let mut log = Log::default();
     let mut homes = [older.clone(), disk].map(|disk| RewardJournal::open(disk, HOME, 1, LIMITS).unwrap());
     for home in &mut homes {
         assert!(!home.resume_after(0).unwrap());

@@ -127,7 +127,8 @@ impl Segments {
     /// Makes the appended records durable. Returns true if the segment is full.
     pub fn sync(&mut self, disk: &mut impl FileStore) -> io::Result<bool> {
         self.flush(disk)?;
-        let (segment, bytes) = (self.last_segment(), self.end().byte);
+        let segment = self.last_segment();
+        let bytes = self.end().byte;
         disk.sync(&self.file(segment))?;
         self.has_unsynced = false;
         Ok(bytes >= self.segment_bytes_max)
@@ -205,7 +206,8 @@ impl Segments {
         segment: u64,
         mut change: impl FnMut(&[u8]) -> Option<Vec<u8>>,
     ) -> Result<u64, LaneError> {
-        let (mut content, mut changed) = (Vec::new(), 0);
+        let mut content = Vec::new();
+        let mut changed = 0;
         self.scan(disk, Position { segment, byte: 0 }, segment, |record, _| {
             let other = change(record);
             changed += u64::from(other.is_some());

@@ -127,7 +127,8 @@ impl ArmLookup for StateLedger {
         };
         let Learner { rollout, name, .. } = self.learners(draw.model_id)?.iter().find(counts_it)?;
         let DrawCell { epoch, arm, at, cluster, .. } = *draw;
-        let (started_at, slice) = (rollout.started_at, rollout.slice_of(at));
+        let started_at = rollout.started_at;
+        let slice = rollout.slice_of(at);
         Some(DeltaCell {
             rollout: Arc::clone(name),
             started_at,

@@ -290,7 +290,8 @@ type DeferredReply = Box<dyn FnOnce() + Send>;
 impl<D: FileStore> Writer<D> {
     /// Runs until the end, or until an error, after which the state of the files is unknown.
     fn run(mut self, mut orders: mpsc::Receiver<StoreRequest>) -> Result<(), LaneError> {
-        let (mut last_housekeeping, mut last_counting) = (Instant::now(), Instant::now());
+        let mut last_housekeeping = Instant::now();
+        let mut last_counting = Instant::now();
         self.keep_house()?;
         while let Some(order) = orders.blocking_recv() {
             let mut answers: Vec<DeferredReply> = Vec::new();
@@ -332,7 +333,8 @@ impl<D: FileStore> Writer<D> {
         if !self.home.can_count() {
             return Ok(());
         }
-        let (view, draws) = (self.replicated.view(), (self.counts.take_draws)().into_iter());
+        let view = self.replicated.view();
+        let draws = (self.counts.take_draws)().into_iter();
         let draws = draws.filter_map(|(draw, count)| Some((view.ledger.cell_of_draw(&draw)?, count)));
         let arms = view.ledger.counted_arms(self.home.counted_at().unwrap_or(view.log_time));
         // The answers are read before the decisions, so that no answer belongs to a later decision.

@@ -322,7 +322,8 @@ fn the_account_of_a_removed_node_shrinks_after_the_horizon_and_goes_when_the_nod
 
     let mut successor = RewardJournal::open(MemoryStore::default(), SUCCESSORS[0], 1, LIMITS).unwrap();
     let mark = |sequence| CountedUntil { until: DecisionNumber { boot: 1, sequence }, since: NOW };
-    let (before, newest) = (DecisionNumber::NONE, DecisionNumber::NONE);
+    let before = DecisionNumber::NONE;
+    let newest = DecisionNumber::NONE;
     let credits =
         Credits { home: HOME, before, newest, lives: Vec::new(), times: (1..100).map(mark).collect() };
     successor.apply_credits(HOME, &[(NOW, credits)]).unwrap();

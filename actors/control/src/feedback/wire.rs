@@ -106,7 +106,8 @@ mod tests {
     fn feedback_comes_back_as_it_was_sent() {
         let saids = [RewardInput::Number(-2.5), RewardInput::Flag(true), RewardInput::Label("cat".into())];
         for said in saids {
-            let (unit, metric) = (Some("u".into()), Some("basket".parse().unwrap()));
+            let unit = Some("u".into());
+            let metric = Some("basket".parse().unwrap());
             let sent =
                 Feedback { said, unit, metric, observed_unix_micros: Some(7), item: Some(0), ..feedback(3) };
             assert_eq!(from_wire(to_wire(sent.clone())), Ok(sent));

@@ -90,7 +90,9 @@ impl Client {
     /// Reads a list whose pages are JSON arrays, each with a `Link` header to the next one. The limit for the
     /// size of a body applies to all pages together.
     pub async fn json_pages<T: DeserializeOwned>(&self, request: &Request) -> Result<Vec<T>, HttpError> {
-        let (mut items, mut url, mut bytes) = (Vec::new(), request.url.clone(), 0);
+        let mut items = Vec::new();
+        let mut url = request.url.clone();
+        let mut bytes = 0;
         for _ in 0..PAGES_MAX {
             let page = self.read(request, &url).await?;
             bytes += page.body.len();
@@ -109,8 +111,10 @@ impl Client {
     pub async fn download(&self, request: &Request) -> Result<Download, HttpError> {
         let (_, response) = retrying(request.retry, || self.open(request, &request.url)).await?;
         let (head, body) = response.into_parts();
-        let (client, request) = (self.clone(), request.clone());
-        let (status, headers) = (head.status, head.headers);
+        let client = self.clone();
+        let request = request.clone();
+        let status = head.status;
+        let headers = head.headers;
         Ok(Download { status, headers, client, request, body, received_bytes: 0, resumptions: 0 })
     }
 
@@ -130,7 +134,8 @@ impl Client {
                 failed(&url, ErrorKind::Interrupted(innermost(&*error).to_string()))
             }
         })?;
-        let (trailers, secrets) = (body.trailers().cloned().unwrap_or_default(), request.secrets(&url));
+        let trailers = body.trailers().cloned().unwrap_or_default();
+        let secrets = request.secrets(&url);
         Ok(Response {
             status: head.status,
             headers: head.headers,
@@ -178,7 +183,8 @@ impl Client {
         if !matches!(url.scheme(), "http" | "https") {
             return Err(ErrorKind::Configuration("only http:// and https:// are supported".to_owned()));
         }
-        let (proxy, is_https) = (self.proxies.for_url(url), url.scheme() == "https");
+        let proxy = self.proxies.for_url(url);
+        let is_https = url.scheme() == "https";
         let certificate = self.options.certificate.as_ref();
         let certificate = certificate.filter(|own| is_https && own.server.origin() == url.origin()).cloned();
         let key = TransportKey {

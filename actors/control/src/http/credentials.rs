@@ -37,7 +37,8 @@ impl Credentials {
 
     /// Treats the values of all these headers as secrets.
     pub fn headers(server: &Url, secret: impl IntoIterator<Item = (HeaderName, HeaderValue)>) -> Self {
-        let (mut headers, mut secrets) = (HeaderMap::new(), Vec::new());
+        let mut headers = HeaderMap::new();
+        let mut secrets = Vec::new();
         for (name, mut value) in secret {
             let text = String::from_utf8_lossy(value.as_bytes()).into_owned();
             let after_scheme = if name == AUTHORIZATION { text.split_once(' ') } else { None };

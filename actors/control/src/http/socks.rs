@@ -22,7 +22,8 @@ pub(super) struct SocksConnector(pub(super) Intercept);
 impl SocksConnector {
     async fn connect(self, to: Uri) -> Result<TokioIo<TcpStream>, BoxError> {
         let to = with_port(&to, if to.scheme_str() == Some("http") { 80 } else { 443 })?;
-        let (proxy, tcp) = (with_port(self.0.uri(), DEFAULT_PORT)?, HttpConnector::new());
+        let proxy = with_port(self.0.uri(), DEFAULT_PORT)?;
+        let tcp = HttpConnector::new();
         match self.0.uri().scheme_str().unwrap_or_default() {
             scheme @ ("socks4" | "socks4a") => {
                 Ok(SocksV4::new(proxy, tcp).local_dns(scheme == "socks4").oneshot(to).await?)

@@ -76,8 +76,10 @@ impl TestServer {
 
     async fn listen(tls: Option<TlsAcceptor>, responses: Vec<String>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (port, requests) = (listener.local_addr().unwrap().port(), Arc::<Mutex<Vec<String>>>::default());
-        let (received, mut responses) = (Arc::clone(&requests), VecDeque::from(responses));
+        let port = listener.local_addr().unwrap().port();
+        let requests = Arc::<Mutex<Vec<String>>>::default();
+        let received = Arc::clone(&requests);
+        let mut responses = VecDeque::from(responses);
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 match &tls {

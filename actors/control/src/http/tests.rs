@@ -54,7 +54,8 @@ async fn credentials_follow_neither_a_redirect_nor_a_link_to_another_origin() {
     let link = format!("200 OK\r\nlink: <{}>; rel=\"next\"", other.url("/2"));
     let responses = vec![redirect(302, "/b"), response(&link, "[1]"), redirect(307, other.url("/").as_str())];
     let own = TestServer::start(responses).await;
-    let (client, token) = (Client::default(), Credentials::bearer(&own.url("/"), "hush").unwrap());
+    let client = Client::default();
+    let token = Credentials::bearer(&own.url("/"), "hush").unwrap();
     let request = get(&own.url("/a")).credentials(&token);
     let request = request.header(HeaderName::from_static("x-tenant"), HeaderValue::from_static("hush"));
     assert_eq!(client.json_pages::<u8>(&request).await.unwrap(), [1, 2]);
@@ -126,7 +127,8 @@ async fn tls_checks_the_name_and_does_not_redirect_to_plain_http() {
     let plain = TestServer::start(vec![ok("")]).await;
     let responses = vec![ok(""), redirect(302, plain.url("/").as_str())];
     let server = TestServer::start_tls("localhost", None, responses).await;
-    let (client, request) = (Client::new(trusting(&server)), get(&server.url("/")));
+    let client = Client::new(trusting(&server));
+    let request = get(&server.url("/"));
     client.send(&request).await.unwrap();
     assert_eq!(error_of(&client, &request).await.kind.to_string(), "it leads to an address without TLS");
 
@@ -144,7 +146,8 @@ async fn a_client_certificate_is_presented_only_to_its_own_server() {
     let own = TestCertificate::new("node");
     let server = TestServer::start_tls("localhost", Some(&own), vec![ok("")]).await;
     let client_for = |url: Url| {
-        let (certificate_file, key_file) = (own.file.clone(), own.file.clone());
+        let certificate_file = own.file.clone();
+        let key_file = own.file.clone();
         let certificate = Some(ClientCertificate { server: url, certificate_file, key_file });
         Client::new(ClientOptions { certificate, ..trusting(&server) })
     };
@@ -174,7 +177,8 @@ async fn tls_goes_through_a_tunnel_of_an_http_or_socks_proxy() {
     for scheme in ["http", "socks5h"] {
         let server = TestServer::start_tls("hooks.invalid", None, vec![ok("")]).await;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (proxy, port) = (format!("{scheme}://{}", listener.local_addr().unwrap()), server.port);
+        let proxy = format!("{scheme}://{}", listener.local_addr().unwrap());
+        let port = server.port;
         tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.unwrap();
             if scheme == "http" {
@@ -182,7 +186,8 @@ async fn tls_goes_through_a_tunnel_of_an_http_or_socks_proxy() {
                 assert_eq!(head, "CONNECT hooks.invalid:443 HTTP/1.1\r\nHost: hooks.invalid:443\r\n\r\n");
                 stream.write_all(b"HTTP/1.1 200 Connection established\r\n\r\n").await.unwrap();
             } else {
-                let (mut greeting, mut target) = ([0; 3], [0; 20]);
+                let mut greeting = [0; 3];
+                let mut target = [0; 20];
                 stream.read_exact(&mut greeting).await.unwrap();
                 stream.write_all(&[5, 0]).await.unwrap();
                 stream.read_exact(&mut target).await.unwrap();

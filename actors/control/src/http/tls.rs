@@ -61,7 +61,8 @@ pub(crate) fn client_config(
     let key = PrivateKeyDer::from_pem_file(key_file);
     let key = key.map_err(|error| unreadable(key_file, "unencrypted private key", &error))?;
     builder.with_client_auth_cert(certificates(certificate_file)?, key).map_err(|error| {
-        let (key, certificate) = (key_file.display(), certificate_file.display());
+        let key = key_file.display();
+        let certificate = certificate_file.display();
         ErrorKind::Configuration(format!(
             "the key in {key} does not fit the certificate in {certificate}: {error}"
         ))

@@ -44,7 +44,8 @@ impl Transport {
         uses_tls: bool,
         options: &ClientOptions,
     ) -> Result<Self, ErrorKind> {
-        let (http2_only, idle) = (options.http2_only, options.idle_connections.unwrap_or(IDLE_CONNECTIONS));
+        let http2_only = options.http2_only;
+        let idle = options.idle_connections.unwrap_or(IDLE_CONNECTIONS);
         let idle_timeout = options.idle_timeout.unwrap_or(IDLE_TIMEOUT);
         if http2_only {
             tls.alpn_protocols = vec![b"h2".to_vec()];

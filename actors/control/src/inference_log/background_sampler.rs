@@ -34,7 +34,8 @@ struct FailedSample {
 
 impl InferenceLogInner {
     pub(super) async fn run_sampler(self: Arc<Self>) {
-        let (mut applied, mut tried) = (self.consensus.watch_applied(), HashMap::new());
+        let mut applied = self.consensus.watch_applied();
+        let mut tried = HashMap::new();
         loop {
             let state = Arc::clone(&applied.borrow_and_update().state);
             if self.consensus.status().is_leader {

@@ -156,7 +156,8 @@ impl InferenceLogInner {
             tracing::warn!(%error, "backgrounds of factors cannot be listed");
             BTreeSet::new()
         });
-        let (mut applied, mut known) = (self.consensus.watch_applied(), BackgroundCache::default());
+        let mut applied = self.consensus.watch_applied();
+        let mut known = BackgroundCache::default();
         loop {
             let state = Arc::clone(&applied.borrow_and_update().state);
             let now: BTreeSet<String> = all_of::<Factors>(&state)
@@ -188,7 +189,9 @@ impl InferenceLogInner {
     async fn give_bases(&self, state: &State, inference: &Inference, known: &mut BackgroundCache) -> bool {
         let captures: BTreeMap<&str, LogIndex> =
             all_of::<Capture>(state).map(|capture| (capture.key.name.as_str(), capture.revision)).collect();
-        let (mut bases, mut still_known, mut is_whole) = (HashMap::new(), BackgroundCache::default(), true);
+        let mut bases = HashMap::new();
+        let mut still_known = BackgroundCache::default();
+        let mut is_whole = true;
         for (declared, factors, model) in declared(state) {
             let capture = captures.get(model.name.as_str()).copied();
             for version in model.versions.values() {
@@ -274,7 +277,8 @@ impl InferenceLogInner {
         model: &str,
         condition: &str,
     ) -> Result<u64, InferenceLogError> {
-        let (state, mut erased) = (self.consensus.applied().state, 0);
+        let state = self.consensus.applied().state;
+        let mut erased = 0;
         let of_model = declared(&state).into_iter().filter(|(.., declared)| declared.name.as_str() == model);
         for (declared, _, model) in of_model {
             for version in model.versions.values() {

@@ -121,7 +121,8 @@ impl BatchLog {
 
     /// Logs the rows that are in the sample. Several threads may call this at the same time.
     pub fn add(&self, mut rows: BatchRows<'_>) -> io::Result<()> {
-        let (count, arrived_unix_us) = (rows.positions.len(), unix_micros(SystemTime::now()));
+        let count = rows.positions.len();
+        let arrived_unix_us = unix_micros(SystemTime::now());
         let redactor = Redactor { rules: &self.resolved, hasher: &self.hasher };
         let declared = |name: &str| Some(self.resolved.inputs.get(name)?.data_type);
         let (gaps, inputs) = InputGaps::of(rows.inputs, declared);
@@ -206,7 +207,8 @@ struct SplitTensor {
 
 impl SplitTensor {
     fn new(mut form: Tensor, rows: usize) -> Self {
-        let (raw, missing) = (std::mem::take(&mut form.raw), std::mem::take(&mut form.missing));
+        let raw = std::mem::take(&mut form.raw);
+        let missing = std::mem::take(&mut form.missing);
         // The answer to a single row may lack the axis of rows.
         match form.shape.first_mut() {
             Some(first) if rows > 1 => *first = 1,

@@ -42,7 +42,8 @@ impl InferenceLogInner {
         let mut applied = self.consensus.watch_applied();
         loop {
             let seen = applied.borrow_and_update().clone();
-            let (record, state) = (Arc::clone(&self), Arc::clone(&seen.state));
+            let record = Arc::clone(&self);
+            let state = Arc::clone(&seen.state);
             if let Ok(Err(error)) = tokio::task::spawn_blocking(move || record.judge_batches(&seen)).await {
                 tracing::warn!(%error, "the predictions of a batch job cannot be marked for the inference log");
             }
@@ -83,8 +84,8 @@ impl InferenceLogInner {
     fn judge_batches(&self, applied: &AppliedState) -> io::Result<Vec<(PathBuf, AttemptOutcome)>> {
         let mut judged = Vec::new();
         for attempt in self.attempts()? {
-            let (mark, name) =
-                (attempt.join(ACCEPTED), attempt.file_name().unwrap_or_default().to_string_lossy());
+            let mark = attempt.join(ACCEPTED);
+            let name = attempt.file_name().unwrap_or_default().to_string_lossy();
             let is_marked = mark.exists();
             let fate =
                 if is_marked { AttemptOutcome::Log } else { (self.config.batch_judge)(applied, &name) };

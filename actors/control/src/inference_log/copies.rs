@@ -113,7 +113,8 @@ impl InferenceLogInner {
         node: NodeId,
         choice: &TableChoice,
     ) -> Result<RecordFilesResponse, CopyError> {
-        let (copy, mut stamps) = (self.copy_of(node), self.stamps_of(node).unwrap_or_default());
+        let copy = self.copy_of(node);
+        let mut stamps = self.stamps_of(node).unwrap_or_default();
         let listing = if let Some(unchanged) = changed_among(&copy, choice)? {
             self.upkeep.release_copies().await;
             let (incoming, listing) = self.fetch_aside(node, node, &copy, choice).await?;
@@ -124,7 +125,8 @@ impl InferenceLogInner {
             }
             listing
         } else {
-            let (existing, kept) = (Existing::Earlier(&stamps), [STAMP, CHANGED, OWNER]);
+            let existing = Existing::Earlier(&stamps);
+            let kept = [STAMP, CHANGED, OWNER];
             fetch_tables(&self.peers, (node, node), &copy, choice, existing, &kept).await?
         };
         if let Some(listed) = TableStamps::of_listing(&listing) {
@@ -152,7 +154,8 @@ impl InferenceLogInner {
         }
         let (incoming, listing) = self.fetch_aside(holder, node, &self.copy_of(node), &choice).await?;
         let fetched = TableStamps::of_listing(&listing).unwrap_or_default().part(&choice);
-        let (_writing, _copying) = (self.writing.lock().await, self.copying.lock().await);
+        let _writing = self.writing.lock().await;
+        let _copying = self.copying.lock().await;
         self.upkeep.release_copies().await;
         Ok(self.install(node, &incoming, &choice, &fetched)?)
     }
@@ -165,7 +168,8 @@ impl InferenceLogInner {
         choice: &TableChoice,
         fetched: &TableStamps,
     ) -> io::Result<()> {
-        let (copy, mut stamps) = (self.copy_of(node), self.stamps_of(node).unwrap_or_default());
+        let copy = self.copy_of(node);
+        let mut stamps = self.stamps_of(node).unwrap_or_default();
         fs::create_dir_all(&copy)?;
         // The holder's retention and erasures may have changed these tables.
         mark_changed(&copy)?;
@@ -213,7 +217,8 @@ impl InferenceLogInner {
         let stamp = self.next_stamp();
         self.write().await?;
         let _writing = self.writing.lock().await;
-        let (tables, mut copies) = (self.own_tables(), self.kept_copies()?);
+        let tables = self.own_tables();
+        let mut copies = self.kept_copies()?;
         copies.values_mut().for_each(|stamps| stamps.retain(|table| choice.has(table)));
         let places = tables.iter().cloned().chain(copies.keys().map(|node| self.copy_of(*node)));
         let places = if *choice == TableChoice::All { Vec::new() } else { places.collect() };
@@ -311,7 +316,8 @@ impl InferenceLogInner {
 
     /// Returns the copies that may be, or may soon be, all that is left of their nodes.
     pub(super) fn kept_copies(&self) -> io::Result<Stamps> {
-        let (state, health) = (self.consensus.applied().state, self.peers.health().borrow().clone());
+        let state = self.consensus.applied().state;
+        let health = self.peers.health().borrow().clone();
         let (heard, _) = self.others();
         let mut custody = self.custody.lock();
         custody.retain(|_, since| since.elapsed() < CUSTODY);
@@ -485,7 +491,8 @@ mod tests {
     #[test]
     fn only_chosen_and_newer_tables_are_replaced_and_each_as_a_whole() {
         let folder = tempfile::tempdir().unwrap();
-        let (copy, incoming) = (folder.path().join("copy"), folder.path().join("incoming"));
+        let copy = folder.path().join("copy");
+        let incoming = folder.path().join("incoming");
         for (place, name, tables) in [
             (&copy, "old", &["churn", "gone", "later", "other"][..]),
             (&incoming, "new", &["churn", "_labels/churn", "later", "other"]),

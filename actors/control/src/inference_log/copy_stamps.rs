@@ -81,7 +81,8 @@ impl TableStamps {
         let mut stamps = Self::default();
         for line in text.lines() {
             let mut words = line.splitn(3, ' ');
-            let (boot, unix_us) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+            let boot = words.next()?.parse().ok()?;
+            let unix_us = words.next()?.parse().ok()?;
             let stamp = stamp_from_wire(peer::CopyStamp { boot, unix_us });
             match words.next() {
                 Some(table) => drop(stamps.newer.insert(table.to_owned(), stamp)),
@@ -166,7 +167,8 @@ mod tests {
 
     #[test]
     fn each_table_is_taken_from_the_copy_that_has_it_newest() {
-        let (own, only) = (stamps("1 10\n1 30 churn"), |table| TableChoice::only([table]));
+        let own = stamps("1 10\n1 30 churn");
+        let only = |table| TableChoice::only([table]);
         for (offered, choice, fetched, merged) in [
             ("1 20", only("churn"), None, "1 10\n1 30 churn"),
             ("1 20", only("fraud"), Some(only("fraud")), "1 10\n1 30 churn\n1 20 fraud"),

@@ -58,7 +58,8 @@ impl InferenceLog {
     ) -> Result<DriftResponse, InferenceLogError> {
         // Other users of this machine must not read the result.
         let folder = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()?;
-        let (out, mut notes) = (folder.path().join("drift"), Vec::new());
+        let out = folder.path().join("drift");
+        let mut notes = Vec::new();
         let copied = self.record.bring_up_to_date(&TableChoice::only([&model]), &mut notes).await;
         let tables = copied.tables(&model);
         let until = question.until_unix_us.unwrap_or_else(|| jiff::Timestamp::now().as_microsecond());
@@ -98,7 +99,8 @@ impl DriftResults {
 
 /// Keeps looking, and adds the results to the node's reports.
 pub(super) fn start(record: &Arc<InferenceLogInner>, reports: &NodeReports, tasks: &TaskSupervisor) {
-    let (record, looks) = (Arc::clone(record), Arc::new(DriftResults::default()));
+    let record = Arc::clone(record);
+    let looks = Arc::new(DriftResults::default());
     let reported = Arc::clone(&looks);
     reports.add_section(move |report| report.drifts = reported.to_wire());
     tasks.supervise("drift", move || keep_looking(Arc::clone(&record), Arc::clone(&looks)));
@@ -113,7 +115,8 @@ impl Monitored for Capture {
 
 /// Returns the drift of each model, from the reports of the nodes. It has no value if the drift is unknown.
 fn readings(cluster: &ClusterView<'_>, read: fn(ObjectRef, &Drift) -> Option<Reading>) -> Vec<Reading> {
-    let (state, reports) = (cluster.state, cluster.live_reports());
+    let state = cluster.state;
+    let reports = cluster.live_reports();
     let known: BTreeMap<u64, &Drift> =
         reports.flat_map(|report| &report.drifts).map(|drift| (drift.model_id, drift)).collect();
     let logged: BTreeSet<&str> = all_of::<Capture>(state).map(|capture| capture.key.name.as_str()).collect();
@@ -162,7 +165,8 @@ async fn keep_looking(record: Arc<InferenceLogInner>, looks: Arc<DriftResults>) 
         looks.change(|looks| looks.retain(|model_id, _| watched.contains_key(model_id)));
         let orphans = if is_leader { orphans(&state) } else { Vec::new() };
         for orphan in orphans {
-            let (key, uid) = (orphan.key.clone(), Some(orphan.uid));
+            let key = orphan.key.clone();
+            let uid = Some(orphan.uid);
             propose(&record.consensus, ResourceCommand::Delete { key, uid, at_once: true }).await;
         }
         let mut watched = Vec::from_iter(watched);

@@ -99,8 +99,8 @@ pub(super) fn unix_micros(time: SystemTime) -> u64 {
 }
 
 fn prediction(mut captured: Captured, hasher: &Hasher, cache: &mut RulesCache) -> Prediction {
-    let (mut request, response) =
-        (captured.request.take_inputs(), captured.response.take().map(MessageCopy::into_response));
+    let mut request = captured.request.take_inputs();
+    let response = captured.response.take().map(MessageCopy::into_response);
     let schema = &captured.version.schema;
     let no_notes = RunNotes::default();
     let notes = captured.notes.as_deref().unwrap_or(&no_notes);
@@ -176,7 +176,8 @@ impl Redactor<'_> {
         notes: &RunNotes,
         candidates: Option<u32>,
     ) -> Prediction {
-        let (schema, signature) = (&*version.schema, &version.version.signature);
+        let schema = &*version.schema;
+        let signature = &version.version.signature;
         let respelled = schema.respelled(request, &version.version);
         let listed = to_listed_form(&respelled, signature, schema.matrices_for(&version.version));
         let listed = absent_keys::as_noted(&notes.absent_as, &listed);
@@ -240,8 +241,8 @@ impl Redactor<'_> {
         maps.retain(|(fields, input)| {
             names::reveals(input, fields, (&self.rules.dropped, &self.rules.hashed))
         });
-        let (inputs, matrices) =
-            (Vec::from_iter(maps.into_iter().map(|(_, input)| input)), &captured.version.schema.matrices);
+        let inputs = Vec::from_iter(maps.into_iter().map(|(_, input)| input));
+        let matrices = &captured.version.schema.matrices;
         let hidden = NameSet::new(&names::with_columns(&inputs, matrices));
         let has_hidden_column = |name: &str| {
             matrices
@@ -300,11 +301,14 @@ impl Redactor<'_> {
             [rows] | [rows, 1] => vec![rows.unsigned_abs()],
             _ => return None,
         };
-        let (mut datatype, mut raw) = (tensor.data_type()?, tensor.raw?);
+        let mut datatype = tensor.data_type()?;
+        let mut raw = tensor.raw?;
         if self.rules.hashed.has(name) {
-            (datatype, raw) = (DataType::Bytes, self.hashed(datatype, &raw));
+            raw = self.hashed(datatype, &raw);
+            datatype = DataType::Bytes;
         } else if let Some(widened) = as_int64(datatype, &raw) {
-            (datatype, raw) = (DataType::Int64, widened);
+            datatype = DataType::Int64;
+            raw = widened;
         }
         let missing = input.parameters.get(MISSING_PARAMETER).and_then(missing_positions).unwrap_or_default();
         let missing = missing.into_iter().map(|position| position as u64).collect();
@@ -342,12 +346,14 @@ impl Redactor<'_> {
         form: LoggedForm,
     ) -> Option<WireTensor> {
         let LoggedForm { data_type, depth, is_dropped, is_hashed } = form;
-        let (mut datatype, mut raw) = (tensor.data_type()?, tensor.raw?);
+        let mut datatype = tensor.data_type()?;
+        let mut raw = tensor.raw?;
         if is_dropped || datatype != data_type {
             return None;
         }
         if is_hashed {
-            (datatype, raw) = (DataType::Bytes, self.hashed(datatype, &raw));
+            raw = self.hashed(datatype, &raw);
+            datatype = DataType::Bytes;
         }
         let shape = tensor.shape.iter().map(|length| length.unsigned_abs()).collect();
         let datatype = datatype.name().to_owned();

@@ -31,7 +31,8 @@ pub(super) fn erasures(model: &str, found: &MatchedDecisions, namesakes: &Matche
     for (decision, request) in &namesakes.requests {
         by_id.entry(id_for_labels(request).unwrap_or_default()).or_default().insert((request.time, decision));
     }
-    let (mut rows, mut named) = (Vec::new(), Erasure { model: model.to_owned(), ..Erasure::default() });
+    let mut rows = Vec::new();
+    let mut named = Erasure { model: model.to_owned(), ..Erasure::default() };
     for (decision, request) in &found.requests {
         let labels =
             id_for_labels(request).and_then(|id| label_span(id, (request.time, decision), by_id.get(id)));
@@ -86,8 +87,9 @@ pub(super) fn rows(erasure: &Erasure) -> Vec<String> {
 
 /// Selects from a model's labels, which name their request by its decision or by the client's id.
 pub(super) fn labels(erasure: &Erasure) -> Vec<String> {
-    let (mut alternatives, mut ids, mut rows) =
-        (by_decision(erasure), erasure.request_ids.clone(), Vec::new());
+    let mut alternatives = by_decision(erasure);
+    let mut ids = erasure.request_ids.clone();
+    let mut rows = Vec::new();
     let mut items = Vec::new();
     for ErasedRow { decision, row, labels, item_key } in &erasure.rows {
         // Other requests with the same id lose their label of this item too.

@@ -69,7 +69,9 @@ impl InferenceLog {
         model: &ModelName,
         condition: String,
     ) -> Result<ErasedCounts, InferenceLogError> {
-        let (record, me, model) = (&self.record, self.record.consensus.node_id(), model.as_str());
+        let record = &self.record;
+        let me = self.record.consensus.node_id();
+        let model = model.as_str();
         let (heard, mut problems) = record.others();
         let (non_voting, ordinary) = record.non_voting_first([me].into_iter().chain(heard).collect());
         let mut members = [non_voting, ordinary].concat();
@@ -267,7 +269,8 @@ impl InferenceLogInner {
         let folder = self.folder.join(PENDING_FOLDER);
         fs::create_dir_all(&folder)?;
         let pending = serde_json::to_vec(erasure)?;
-        let (path, whole) = (folder.join("new"), folder.join(format!("{}.json", Uuid::now_v7())));
+        let path = folder.join("new");
+        let whole = folder.join(format!("{}.json", Uuid::now_v7()));
         fs::write(&path, pending)?;
         fs::File::open(&path)?.sync_all()?;
         fs::rename(path, whole)
@@ -347,7 +350,8 @@ impl InferenceLogInner {
     ) -> Result<MatchedDecisions, InferenceLogError> {
         let folder = tempfile::tempdir()?;
         let out = folder.path().join("found");
-        let (name, which) = (model.to_owned(), which.clone());
+        let name = model.to_owned();
+        let which = which.clone();
         work(&LogWork::Find { name, tables, pieces, which, out: out.clone() }).await?;
         let found = serde_json::from_slice(&tokio::fs::read(out).await?);
         found.map_err(|error| InferenceLogError::Failed(error.to_string()))
@@ -362,9 +366,11 @@ impl InferenceLogInner {
         let _copying = self.copying.lock().await;
         self.drop_replaceable_copies().await?;
         self.mark_change().await?;
-        let (which, is_shared) = (self.which(condition), self.config.place.is_some());
+        let which = self.which(condition);
+        let is_shared = self.config.place.is_some();
         let is_clock_trusted = self.peers.trusted_time().is_some();
-        let (mut forgotten, mut outcome) = (0, Ok(()));
+        let mut forgotten = 0;
+        let mut outcome = Ok(());
         for piece in self.unwritten()? {
             let path = piece.display().to_string();
             match work(&LogWork::ForgetPiece { piece, name: name.to_owned(), which: which.clone() }).await {
@@ -401,7 +407,8 @@ impl InferenceLogInner {
         drop(self.sampling.lock().await);
         // At its start, a node may be fetching its own tables into `incoming`.
         drop(self.writing.lock().await);
-        let (_transferring, _copying) = (self.transferring.lock().await, self.copying.lock().await);
+        let _transferring = self.transferring.lock().await;
+        let _copying = self.copying.lock().await;
         self.drop_incoming()?;
         Ok(self.drop_replaceable_copies().await?)
     }

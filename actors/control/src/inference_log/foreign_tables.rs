@@ -18,7 +18,8 @@ impl InferenceLogInner {
     /// Runs before anything else uses the tables.
     pub(super) fn sort_foreign_tables(&self) -> io::Result<()> {
         let Some(tables) = self.own_tables() else { return Ok(()) };
-        let (state, cluster) = (self.consensus.applied().state, self.consensus.cluster_id().uuid());
+        let state = self.consensus.applied().state;
+        let cluster = self.consensus.cluster_id().uuid();
         // A copy of a member would be made equal to what that member has now.
         let is_member = |node| node == self.consensus.node_id() || state.members.get(node).is_some();
         let of_founder = self.copy_of(FOUNDER_NODE_ID);

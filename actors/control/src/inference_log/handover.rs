@@ -102,8 +102,10 @@ impl InferenceLog {
     }
 
     pub async fn holdings_of(&self, member: NodeId) -> Result<LogHoldings, InferenceLogError> {
-        let (record, me) = (&self.record, self.record.consensus.node_id());
-        let (state, health) = (record.consensus.applied().state, record.peers.health().borrow().clone());
+        let record = &self.record;
+        let me = self.record.consensus.node_id();
+        let state = record.consensus.applied().state;
+        let health = record.peers.health().borrow().clone();
         let copies = record.copies()?.into_iter().map(|copy| copy.display().to_string());
         let models = record.recorded_models(&Vec::from_iter(copies.chain([record.place()])))?;
         let handed_over = state.members.handovers.stamp(member);
@@ -153,7 +155,8 @@ impl InferenceLogInner {
 
     async fn copy_to_custodian(&self) -> Result<(), HandoverError> {
         self.write().await?;
-        let (me, state) = (self.consensus.node_id(), self.consensus.applied().state);
+        let me = self.consensus.node_id();
+        let state = self.consensus.applied().state;
         let keeps_tables = self.own_tables().is_some() && !self.forwards_journal();
         if state.cluster.feature_level < HANDOVER_SINCE || !(keeps_tables || self.has_local_tables()?) {
             return Ok(());
@@ -260,8 +263,8 @@ impl InferenceLogInner {
     }
 
     pub(super) async fn propose(&self, command: MemberCommand) -> Result<(), ProposeError> {
-        let (principal, request_id) =
-            (Principal::node(self.consensus.node_id()), RequestId::new(Uuid::now_v7()));
+        let principal = Principal::node(self.consensus.node_id());
+        let request_id = RequestId::new(Uuid::now_v7());
         self.consensus
             .propose(&principal, request_id, Command::Member(command), PROPOSE_TIMEOUT)
             .await

@@ -28,7 +28,8 @@ impl<'a> InputGaps<'a> {
         request: &'a ModelInferRequest,
         declared: impl Fn(&str) -> Option<DataType>,
     ) -> (Self, Vec<(&'a str, MessageTensor<'a>)>) {
-        let (mut tensors, mut positions) = (message_tensors::inputs(request), HashMap::new());
+        let mut tensors = message_tensors::inputs(request);
+        let mut positions = HashMap::new();
         let mut lengths = HashMap::new();
         for ((name, tensor), input) in tensors.iter_mut().zip(&request.inputs) {
             let packing = input.parameters.get(PACKED_PARAMETER).and_then(|it| Packing::parse(it.as_text()?));
@@ -41,7 +42,8 @@ impl<'a> InputGaps<'a> {
             }
             let found = tensor.raw.as_ref().and_then(|raw| gaps::read(input, raw, declared(name)?));
             if let Some(contents) = found {
-                (tensor.datatype, tensor.raw) = (contents.data_type.name(), Some(contents.raw.into()));
+                tensor.datatype = contents.data_type.name();
+                tensor.raw = Some(contents.raw.into());
                 positions.insert(*name, contents.missing);
             }
         }
@@ -74,7 +76,8 @@ impl<'a> InputGaps<'a> {
         let resolved = resolved_cells::read(&notes.resolved_cells);
         for (name, tensor) in tensors {
             let Some((replaced, raw)) = resolved.get(*name).zip(tensor.raw.as_mut()) else { continue };
-            let (gaps, mut cells) = (self.positions.entry(name).or_default(), Vec::with_capacity(raw.len()));
+            let gaps = self.positions.entry(name).or_default();
+            let mut cells = Vec::with_capacity(raw.len());
             for (position, cell) in bytes_elements::slices(raw).enumerate() {
                 let meant = str::from_utf8(cell).ok().and_then(|cell| replaced.get(cell));
                 gaps.extend((meant == Some(&None)).then_some(position));
@@ -143,6 +146,7 @@ fn unpack_lists(tensor: &mut MessageTensor<'_>, packing: Packing) -> Option<(Vec
         DataType::Bytes => without_missing_texts(&rows.concat()),
         _ => (rows.concat().into(), Vec::new()),
     };
-    (tensor.datatype, tensor.raw) = (packing.data_type.name(), Some(raw));
+    tensor.datatype = packing.data_type.name();
+    tensor.raw = Some(raw);
     Some((lengths.collect(), missing))
 }

@@ -173,17 +173,20 @@ mod tests {
 
     /// The journal's entries for three requests of one row to a classifier.
     fn logged(change: impl Fn(&mut ModelInferResponse), list: Option<&ServedList>) -> Vec<Entry> {
-        let (sample, key) = (PartsPerMillion::WHOLE, KeyCapture::Nothing);
+        let sample = PartsPerMillion::WHOLE;
+        let key = KeyCapture::Nothing;
         let rules = Arc::new(CaptureRules { sample, is_required: false, drop: vec![], hash: vec![], key });
         let version = test_states::routed_version("churn");
         let captured = |number: u8| {
-            let (name, datatype) = ("x".to_owned(), "FP32".to_owned());
+            let name = "x".to_owned();
+            let datatype = "FP32".to_owned();
             let request = ModelInferRequest {
                 inputs: vec![InferInputTensor { name, datatype, shape: vec![1, 4], ..Default::default() }],
                 raw_input_contents: vec![vec![number; 16].into()],
                 ..Default::default()
             };
-            let (name, datatype) = ("y".to_owned(), "FP32".to_owned());
+            let name = "y".to_owned();
+            let datatype = "FP32".to_owned();
             let parameters = [(CLASSES_PARAMETER.to_owned(), InferParameter::text("[0,1]"))].into();
             let mut response = ModelInferResponse {
                 outputs: vec![InferOutputTensor {
@@ -229,7 +232,8 @@ mod tests {
                 answered_by: None,
             }))
         };
-        let (hasher, mut cache) = (Hasher::new(b"key").unwrap(), RulesCache::default());
+        let hasher = Hasher::new(b"key").unwrap();
+        let mut cache = RulesCache::default();
         let all = Vec::from_iter(entries([1, 2, 3].map(captured).into(), &hasher, &mut cache).map(|it| it.0));
         let alone = [1, 2, 3].map(|number| entry(captured(number), &hasher, &mut cache));
         assert_eq!(Vec::from_iter(all.iter().cloned().flat_map(split)), alone);
@@ -245,12 +249,14 @@ mod tests {
 
     fn texts(shape: &[u64], texts: &[&str], missing: &[u64]) -> Tensor {
         let raw = bytes_elements::join(texts.iter().map(|text| text.as_bytes())).0;
-        let (shape, missing) = (shape.to_vec(), missing.to_vec());
+        let shape = shape.to_vec();
+        let missing = missing.to_vec();
         Tensor { name: "tags".into(), datatype: "BYTES".into(), shape, raw, missing, ..Tensor::default() }
     }
 
     fn scores(scores: &[u8]) -> Tensor {
-        let (shape, raw) = (vec![scores.len() as u64], scores.to_vec().into());
+        let shape = vec![scores.len() as u64];
+        let raw = scores.to_vec().into();
         Tensor { name: "score".into(), datatype: "UINT8".into(), shape, raw, ..Tensor::default() }
     }
 
@@ -265,7 +271,8 @@ mod tests {
             kept: Vec::new(),
         };
         let folder = tempfile::tempdir().unwrap();
-        let (piece, mut content) = (folder.path().join("0000000001-0000000001"), Vec::new());
+        let piece = folder.path().join("0000000001-0000000001");
+        let mut content = Vec::new();
         frames::push(&mut content, &Entry { entry: Some(OneOf::Joined(joined)) }.encode_to_vec());
         std::fs::write(&piece, content).unwrap();
 
@@ -273,7 +280,8 @@ mod tests {
             |entry: &Entry| matches!(&entry.entry, Some(OneOf::Prediction(one)) if one.decision == "B");
         assert_eq!(journal::erase(&piece, is_b).unwrap(), 1);
         let left = |decision, tags: [&str; 2], gap, score| {
-            let (inputs, outputs) = (vec![texts(&[1, 2], &tags, &[gap])], vec![scores(&[score])]);
+            let inputs = vec![texts(&[1, 2], &tags, &[gap])];
+            let outputs = vec![scores(&[score])];
             Entry { entry: Some(OneOf::Prediction(Prediction { inputs, outputs, ..request(decision) })) }
         };
         let found: Vec<Entry> = journal::read(&std::fs::read(&piece).unwrap().into()).collect();

@@ -243,7 +243,8 @@ impl Journal {
     /// Number of predictions that went missing in the last minutes. Must be called from time to time to be
     /// exact.
     pub(super) fn dropped_of_late(&self) -> u64 {
-        let (now, dropped) = (Instant::now(), self.dropped());
+        let now = Instant::now();
+        let dropped = self.dropped();
         let mut marks = self.marks.lock();
         while marks.front().is_some_and(|(at, _)| now.saturating_duration_since(*at) > OF_LATE) {
             marks.pop_front();
@@ -360,7 +361,8 @@ impl Writer {
     fn encode(&self, queued: Vec<(Queued, Option<Ack>)>, rules: &mut RulesCache) -> Encoded {
         let hasher = self.journal.hasher.lock().clone();
         let may_join = self.journal.may_join.load(Ordering::Relaxed);
-        let (mut encoded, mut to_join) = (Encoded::default(), Vec::new());
+        let mut encoded = Encoded::default();
+        let mut to_join = Vec::new();
         let mut queued = queued.into_iter().peekable();
         while let Some((noted, waiter)) = queued.next() {
             encoded.needs_sync |= waiter.is_some() && !matches!(noted, Queued::Group(_));
@@ -454,7 +456,8 @@ impl Writer {
         }
         if !piece.is_synced && (is_urgent || piece.synced.elapsed() >= SYNC_EVERY) {
             piece.file.sync_data()?;
-            (piece.is_synced, piece.synced) = (true, Instant::now());
+            piece.is_synced = true;
+            piece.synced = Instant::now();
         }
         piece.bytes += content.len() as u64;
         Ok(())
@@ -513,7 +516,8 @@ pub fn read(content: &Bytes) -> impl Iterator<Item = Entry> + '_ {
 /// of deleted entries. `is_meant` sees joined predictions one by one.
 pub fn erase(piece: &Path, mut is_meant: impl FnMut(&Entry) -> bool) -> io::Result<u64> {
     let content = fs::read(piece)?;
-    let (mut kept, mut gone) = (Vec::new(), 0);
+    let mut kept = Vec::new();
+    let mut gone = 0;
     for record in frames::all(&content) {
         let mut entries = Entry::decode(record).map(joined_rows::split).unwrap_or_default();
         let before = entries.len();

@@ -20,9 +20,11 @@ pub(super) const REPEATED_BYTES_MAX: usize = 16 << 20;
 /// Adds the ranks, and the ids of the returned items. Only the best rank of an id gets its key, so that a click labels
 /// one row.
 pub(super) fn add_items(logged: &mut Prediction, list: &ServedList, field: &str, redactor: &Redactor<'_>) {
-    (logged.ranks, logged.item_keys) = (vec![0; list.order.len()], vec![String::new(); list.order.len()]);
+    logged.ranks = vec![0; list.order.len()];
+    logged.item_keys = vec![String::new(); list.order.len()];
     list.order.iter().zip(1..).for_each(|(row, rank)| logged.ranks[*row] = rank);
-    let (is_dropped, is_hashed) = (redactor.rules.dropped.has(field), redactor.rules.hashed.has(field));
+    let is_dropped = redactor.rules.dropped.has(field);
+    let is_hashed = redactor.rules.hashed.has(field);
     let mut seen = HashSet::new();
     for (row, id) in list.order.iter().zip(&list.ids) {
         let Some(text) = id.text() else { continue };
@@ -40,13 +42,15 @@ pub(super) fn add_items(logged: &mut Prediction, list: &ServedList, field: &str,
 
 /// Gives every tensor one row for each candidate. Those of the whole request are repeated.
 pub(super) fn spread(logged: &mut Prediction, list: &ServedList, version: &RoutedVersion) {
-    let (signature, rows) = (&version.version.signature, list.order.len() as u64);
+    let signature = &version.version.signature;
+    let rows = list.order.len() as u64;
     fn among<'a>(specs: &'a [TensorSpec], name: &str) -> Option<&'a [i64]> {
         specs.iter().find(|spec| spec.name == name).map(|spec| &spec.shape[..])
     }
     let of_input =
         |name: &str| among(&signature.inputs, name).or_else(|| Some(version.schema.input_type(name)?.1));
-    let (mut room, omissions) = (REPEATED_BYTES_MAX, &mut logged.omissions);
+    let mut room = REPEATED_BYTES_MAX;
+    let omissions = &mut logged.omissions;
     let mut stays = |tensor: &mut Tensor, declared: Option<&[i64]>| {
         let Some(declared) = declared else { return true };
         if tensor.shape.is_empty() {
@@ -87,7 +91,8 @@ fn repeat(tensor: &mut Tensor, declared: &[i64], rows: usize, room: &mut usize) 
     let missing = (0..rows as u64).flat_map(|row| tensor.missing.iter().map(move |it| row * elements + it));
     tensor.missing = missing.collect();
     tensor.shape = [&[rows as u64], &tensor.shape[own..]].concat();
-    (tensor.raw, tensor.lengths) = (tensor.raw.repeat(rows).into(), tensor.lengths.repeat(rows));
+    tensor.raw = tensor.raw.repeat(rows).into();
+    tensor.lengths = tensor.lengths.repeat(rows);
     Ok(())
 }
 

@@ -34,7 +34,8 @@ pub(super) fn models_in<'a>(sql: &str, models: impl Iterator<Item = &'a String>)
 
 /// `sql` is in lower case.
 fn has_word(sql: &str, word: &str) -> bool {
-    let (word, is_letter) = (word.to_lowercase(), |letter: char| letter.is_alphanumeric() || letter == '_');
+    let word = word.to_lowercase();
+    let is_letter = |letter: char| letter.is_alphanumeric() || letter == '_';
     let is_whole =
         |at: usize| !sql[..at].ends_with(is_letter) && !sql[at + word.len()..].starts_with(is_letter);
     sql.match_indices(&word).any(|(at, _)| is_whole(at))

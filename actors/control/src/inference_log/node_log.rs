@@ -181,7 +181,8 @@ impl InferenceLog {
         let journal = Journal::start(folder.join("journal"), consensus.boot(), hasher, registry)?;
         inference.inference_logger().set_sink(Arc::clone(&journal) as _);
         let upkeep = Arc::new(Upkeep::default());
-        let (missing, failing) = (Arc::clone(&journal), Arc::clone(&upkeep));
+        let missing = Arc::clone(&journal);
+        let failing = Arc::clone(&upkeep);
         let reports = inference.reports();
         reports.add_section(move |report| {
             report.machine.get_or_insert_default().unrecorded = Some(missing.dropped_of_late());
@@ -217,7 +218,8 @@ impl InferenceLog {
         let tasks = TaskSupervisor::default();
         let telling = Arc::clone(&record);
         tasks.supervise("disk marks", move || Arc::clone(&telling).tell_changes());
-        let (backgrounds, explaining) = (Arc::clone(&record), inference.clone());
+        let backgrounds = Arc::clone(&record);
+        let explaining = inference.clone();
         tasks.supervise("backgrounds", move || {
             Arc::clone(&backgrounds).follow_backgrounds(explaining.clone())
         });
@@ -324,9 +326,11 @@ impl InferenceLogInner {
     /// Returns the other members: first the healthy ones, then the rest, each with a message that says what is
     /// wrong.
     pub(super) fn others(&self) -> (Vec<NodeId>, BTreeMap<NodeId, String>) {
-        let (me, health) = (self.consensus.node_id(), self.peers.health().borrow().clone());
+        let me = self.consensus.node_id();
+        let health = self.peers.health().borrow().clone();
         let state = self.consensus.applied().state;
-        let (mut healthy, mut unhealthy) = (Vec::new(), BTreeMap::new());
+        let mut healthy = Vec::new();
+        let mut unhealthy = BTreeMap::new();
         for node in state.members.iter().map(|member| member.node_id).filter(|id| *id != me) {
             match obstacle(&health, me, node) {
                 None => healthy.push(node),
@@ -352,7 +356,8 @@ impl InferenceLogInner {
         let mut models = self.recorded_models(&[])?;
         models.retain(|model| is_allowed(model));
         let (copied, mut notes, named) = loop {
-            let (named, mut notes) = (to_open(&sql, models.iter()), Vec::new());
+            let named = to_open(&sql, models.iter());
+            let mut notes = Vec::new();
             let copied = self.bring_up_to_date(&to_copy(&sql, named.as_deref()), &mut notes).await;
             let here = self.recorded_models(&copied.places)?;
             models.extend(here.iter().chain(&copied.models).filter(|model| is_allowed(model)).cloned());

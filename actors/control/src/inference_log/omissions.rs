@@ -35,7 +35,8 @@ impl Omissions {
     pub(super) fn count(&self, logged: &Prediction) {
         for omission @ Omission { field, .. } in &logged.omissions {
             self.counts.with_label_values(&[name(omission.reason())]).inc();
-            let (mut recent, key) = (self.recent.lock(), (logged.model.clone(), field.clone()));
+            let mut recent = self.recent.lock();
+            let key = (logged.model.clone(), field.clone());
             if recent.len() < SHOWN_MAX || recent.contains_key(&key) {
                 recent.insert(key, (omission.reason(), Instant::now()));
             }

@@ -272,7 +272,8 @@ pub(super) async fn find(
 
 /// Has another node erase from all its stores.
 pub(super) async fn erase(peers: &Peers, node: NodeId, erasure: &Erasure) -> Result<ErasedCounts, String> {
-    let (mut client, request) = (client(peers, node)?, EraseHereRequest { erasure: json(erasure) });
+    let mut client = client(peers, node)?;
+    let request = EraseHereRequest { erasure: json(erasure) };
     let answer = erased(peers, node, client.erase_here(request)).await?;
     // A newer release may have further stores.
     let counts: BTreeMap<String, u64> =

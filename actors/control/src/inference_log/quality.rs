@@ -98,7 +98,8 @@ impl InferenceLog {
     /// The report includes everything that any node has logged until now. Errors in the label table or the query
     /// are a [`InferenceLogError::Mistake`].
     pub async fn quality(&self, request: QualityRequest) -> Result<QualityReport, InferenceLogError> {
-        let (record, mut notes) = (&self.record, Vec::new());
+        let record = &self.record;
+        let mut notes = Vec::new();
         let copied = record.bring_up_to_date(&TableChoice::for_quality_of(&request.model), &mut notes).await;
         let predictions = copied.tables(&request.model);
         let shadows = copied.tables(SHADOWS);

@@ -54,7 +54,8 @@ impl ResolvedRules {
         let has_rows = signature.batchable || all.all(|spec| spec.shape.first() == Some(&-1));
         let forms = |specs: &[TensorSpec]| -> LoggedForms {
             let known = specs.iter().map(|spec| spec.name.as_str());
-            let (dropped, hashed) = (names::matching(&drop, known.clone()), names::matching(&hash, known));
+            let dropped = names::matching(&drop, known.clone());
+            let hashed = names::matching(&hash, known);
             let form = |spec: &TensorSpec| LoggedForm {
                 data_type: spec.data_type,
                 depth: depth(&spec.shape, has_rows),
@@ -63,8 +64,10 @@ impl ResolvedRules {
             };
             specs.iter().map(|spec| (spec.name.clone(), form(spec))).collect()
         };
-        let (inputs, outputs) = (forms(&signature.inputs), forms(&signature.outputs));
-        let (dropped, hashed) = (NameSet::new(&drop), NameSet::new(&hash));
+        let inputs = forms(&signature.inputs);
+        let outputs = forms(&signature.outputs);
+        let dropped = NameSet::new(&drop);
+        let hashed = NameSet::new(&hash);
         let is_hidden = |column: &String| dropped.has(column) || hashed.has(column);
         let hidden_matrices =
             matrices.iter().filter(|it| it.columns.iter().any(is_hidden)).cloned().collect();
@@ -73,7 +76,8 @@ impl ResolvedRules {
 
     /// For a value that the signature does not have.
     pub(super) fn other_form(&self, name: &str, data_type: DataType, shape: &[i64]) -> LoggedForm {
-        let (is_dropped, is_hashed) = (self.dropped.has(name), self.hashed.has(name));
+        let is_dropped = self.dropped.has(name);
+        let is_hashed = self.hashed.has(name);
         LoggedForm { data_type, depth: depth(shape, self.has_rows), is_dropped, is_hashed }
     }
 }

@@ -86,8 +86,8 @@ impl InferenceLogInner {
         if self.forwards_journal() {
             return Ok(());
         }
-        let (mark, file) =
-            (self.mark_of(self.consensus.node_id(), self.next_stamp()), self.folder.join(MARK));
+        let mark = self.mark_of(self.consensus.node_id(), self.next_stamp());
+        let file = self.folder.join(MARK);
         let write = move || mark.write(&tables.join(OWNER)).and_then(|_| mark.write(&file))?.sync_data();
         tokio::task::spawn_blocking(write).await.map_err(io::Error::other)??;
         self.disk.state.lock().last = Some(mark.change);
@@ -160,7 +160,9 @@ impl InferenceLogInner {
             tracing::warn!(
                 "this node has started from an older disk, so logged rows may be missing; repeat each `starling forget` that is newer than the disk"
             );
-            let (node_id, since, until) = (self.consensus.node_id(), start.last_change.at, start.at.at);
+            let node_id = self.consensus.node_id();
+            let since = start.last_change.at;
+            let until = start.at.at;
             if self.propose(MemberCommand::NoteRestoredDisk { node_id, since, until }).await.is_ok() {
                 self.disk.state.lock().older.retain(|other| *other != start);
                 // Otherwise the next start would find the same again.
@@ -171,7 +173,8 @@ impl InferenceLogInner {
 
     /// Tells each voter the last change. Runs until the node stops.
     pub(super) async fn tell_changes(self: Arc<Self>) {
-        let (mut told, mut pause) = (BTreeMap::new(), self.config.interval);
+        let mut told = BTreeMap::new();
+        let mut pause = self.config.interval;
         loop {
             let _ = tokio::time::timeout(pause, self.disk.has_changed.notified()).await;
             let Some(change) = self.disk.state.lock().last else { continue };
@@ -204,7 +207,8 @@ impl InferenceLogInner {
             let answer =
                 tokio::time::timeout(ANSWERED_WITHIN, client.note_change(request)).await.ok()?.ok()?;
             let NoteChangeResponse { known, copies } = answer.into_inner();
-            let (known, mut state) = (stamp_from_wire(known.unwrap_or_default()), self.disk.state.lock());
+            let known = stamp_from_wire(known.unwrap_or_default());
+            let mut state = self.disk.state.lock();
             let lacks_it = |start: &mut Start| start.last_change < known && known < start.at;
             let older = Vec::from_iter(state.unchecked.extract_if(.., lacks_it));
             state.older.extend(older);

@@ -98,7 +98,9 @@ impl InferenceLogInner {
         erasure: &mut Erasure,
         origin: Origin,
     ) -> Result<u64, InferenceLogError> {
-        let (inference, model, requests) = (&self.inference, erasure.model.as_str(), erasure.requests());
+        let inference = &self.inference;
+        let model = erasure.model.as_str();
+        let requests = erasure.requests();
         let has_requests =
             !(erasure.rows.is_empty() && erasure.request_ids.is_empty() && erasure.ids.is_empty());
         let (table, conditions) = match store {
@@ -149,7 +151,8 @@ impl InferenceLogInner {
                 remove(model, Unwanted::Before(before.max(0).unsigned_abs()));
             }
         };
-        let (inference, mut tables) = (&self.inference, Vec::new());
+        let inference = &self.inference;
+        let mut tables = Vec::new();
         for store in Store::ALL {
             match store {
                 Store::RecentDecisions => in_memory(&|model, old| {

@@ -145,7 +145,9 @@ mod tests {
 
     #[test]
     fn only_what_fails_again_and_again_is_put_aside() {
-        let (mut writing, one, other) = (WriterState::default(), Path::new("1"), Path::new("2"));
+        let mut writing = WriterState::default();
+        let one = Path::new("1");
+        let other = Path::new("2");
         let tries = [one, one, other, one, one, one].map(|piece| writing.is_hopeless(piece));
         assert_eq!(tries, [false, false, false, false, false, true]);
     }

@@ -108,10 +108,8 @@ pub(super) async fn fetch_background(
     sha256: &str,
     folder: &Path,
 ) -> Result<(), String> {
-    let (mut source, path) = (
-        Source { client: client(peers, node)?, copy_of: 0, is_own: false },
-        format!("{BACKGROUNDS}/{sha256}"),
-    );
+    let mut source = Source { client: client(peers, node)?, copy_of: 0, is_own: false };
+    let path = format!("{BACKGROUNDS}/{sha256}");
     let fetched = while_healthy(peers, node, Box::pin(source.fetch(&path, folder))).await?;
     fetched.map(drop).map_err(|error| error.to_string())
 }

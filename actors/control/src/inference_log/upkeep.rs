@@ -69,10 +69,12 @@ impl Upkeep {
 
 impl InferenceLogInner {
     pub(super) async fn run_upkeep(self: Arc<Self>) {
-        let (mut ended, mut distrusts_clock) = (None::<Instant>, false);
+        let mut ended = None::<Instant>;
+        let mut distrusts_clock = false;
         loop {
             tokio::time::sleep(self.config.interval).await;
-            let (state, has_failed) = (self.consensus.applied().state, self.upkeep.failures.lock().0 > 0);
+            let state = self.consensus.applied().state;
+            let has_failed = self.upkeep.failures.lock().0 > 0;
             if captures(&state).next().is_none() {
                 *self.upkeep.failures.lock() = Default::default();
                 continue;
@@ -174,7 +176,8 @@ impl InferenceLogInner {
             self.drop_incoming()?;
         }
         for piece in self.journal.left()?.into_iter().filter(|piece| journal::is_put_aside(piece)) {
-            let (cutoffs, _writing) = (cutoffs.clone(), self.writing.lock().await);
+            let cutoffs = cutoffs.clone();
+            let _writing = self.writing.lock().await;
             tokio::task::spawn_blocking(move || expire_in(&piece, &cutoffs))
                 .await
                 .map_err(io::Error::other)??;
@@ -255,7 +258,8 @@ mod tests {
     #[test]
     fn a_file_that_was_put_aside_keeps_each_entry_for_the_retention_of_its_model() {
         let folder = tempfile::tempdir().unwrap();
-        let (piece, mut content) = (folder.path().join("0000000001-0000000001.aside"), Vec::new());
+        let piece = folder.path().join("0000000001-0000000001.aside");
+        let mut content = Vec::new();
         for model in ["brief", "lasting"] {
             let entry = Entry::Prediction(Prediction { model: model.to_owned(), ..Prediction::default() });
             crate::frames::push(&mut content, &record::Entry { entry: Some(entry) }.encode_to_vec());

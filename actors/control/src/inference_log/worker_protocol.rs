@@ -228,7 +228,8 @@ impl MatchedDecisions {
         if self.is_recorded && other.is_recorded {
             self.missing.retain(|column| other.missing.contains(column));
         } else if other.is_recorded {
-            (self.is_recorded, self.missing) = (true, other.missing);
+            self.is_recorded = true;
+            self.missing = other.missing;
         }
     }
 }

@@ -54,7 +54,8 @@ impl Attempt {
 
     /// Starts a worker process. The actor gets its events, of which [`WorkerEvent::Finished`] is the last.
     pub(super) fn start_worker(&mut self, task: WorkerTask, actor: ActorRef<WorkerEvent>) {
-        let (host, assignment) = (Arc::clone(&self.host), Arc::clone(&self.assignment));
+        let host = Arc::clone(&self.host);
+        let assignment = Arc::clone(&self.assignment);
         self.worker = Some(AbortOnDropHandle::new(tokio::spawn(async move {
             let worker = async { host.run_worker(&assignment, task, &actor).await };
             match AssertUnwindSafe(worker).catch_unwind().await {

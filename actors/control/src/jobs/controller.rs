@@ -145,7 +145,8 @@ fn status(
     knows_all: bool,
     now: SchedulerTime,
 ) -> Option<StatusUpdate> {
-    let (resource, job) = (&parsed.resource, parsed.job.as_ref()?);
+    let resource = &parsed.resource;
+    let job = parsed.job.as_ref()?;
     let next = job.schedule.is_some().then(|| cron::due(job, now.wall, now.wall).next);
     let (state, since, reason) = match (active_run(&parsed.runs), parsed.runs.last()) {
         (Some(run), _) => {

@@ -189,7 +189,9 @@ mod tests {
             ),
         ] {
             let job = nightly(schedule, "Europe/Berlin", "run");
-            let (mut last, mut next, mut runs) = (at(begin), None, Vec::new());
+            let mut last = at(begin);
+            let mut next = None;
+            let mut runs = Vec::new();
             // The leader looks every ten minutes.
             for minutes in (0..72 * 60).step_by(10) {
                 let due = due(&job, last, at(begin) + minutes.minutes());
@@ -206,7 +208,8 @@ mod tests {
 
     #[test]
     fn of_several_that_were_missed_the_last_one_starts_or_none() {
-        let (last, now) = (at("2026-12-01T03:00:00Z"), at("2026-12-04T09:00:00Z"));
+        let last = at("2026-12-01T03:00:00Z");
+        let now = at("2026-12-04T09:00:00Z");
         let missed = due(&nightly("0 3 * * *", "UTC", "run"), last, now);
         assert_eq!(missed.run, Some(at("2026-12-04T03:00:00Z")));
         assert_eq!(missed.next, Some(at("2026-12-05T03:00:00Z")));

@@ -62,7 +62,9 @@ impl PartitionState {
     async fn score_next_range(&mut self, myself: ActorRef<WorkerEvent>) -> Result<(), ActorProcessingErr> {
         let Some(range) = self.ranges.next() else {
             let RowRanges { written, rows, bad_rows, .. } = &self.ranges;
-            let (pieces, rows, bad_rows) = (written.clone(), *rows, *bad_rows);
+            let pieces = written.clone();
+            let rows = *rows;
+            let bad_rows = *bad_rows;
             let logged = self.attempt.logged();
             let done = self.attempt.update(&Partition {
                 pieces,

@@ -107,7 +107,9 @@ mod tests {
 
     /// Scores a part of `rows` rows. The `poison` ones kill every process that gets them.
     fn score(rows: u64, poison: &[u64]) -> Result<(RowRanges, Vec<u64>, Vec<u64>), &'static str> {
-        let (mut ranges, mut scored, mut quarantined) = (RowRanges::new(7), Vec::new(), Vec::new());
+        let mut ranges = RowRanges::new(7);
+        let mut scored = Vec::new();
+        let mut quarantined = Vec::new();
         'ranges: while let Some(range) = ranges.next() {
             let end = range.to.unwrap_or(rows).min(rows);
             if range.is_poison_row {

@@ -307,7 +307,9 @@ pub fn runs_of(job: &Resource) -> Vec<StoredRun> {
             ))
         };
         let parts = of_run.filter_map(part).collect();
-        let (id, index, changed_at_micros) = (id.to_owned(), detail.index, detail.at.as_micros());
+        let id = id.to_owned();
+        let index = detail.index;
+        let changed_at_micros = detail.at.as_micros();
         runs.push(StoredRun { id, run, index, changed_at_micros, parts });
     }
     runs
@@ -383,6 +385,7 @@ pub(super) fn set_begun_stream(job: &Resource, begun: &BegunStream) -> DetailUpd
 
 /// Deletes one detail of a job.
 pub(crate) fn delete_detail(job: &Resource, about: &Arc<str>, detail: &Detail) -> DetailUpdate {
-    let (about, text) = (Arc::clone(about), Arc::clone(&detail.text));
+    let about = Arc::clone(about);
+    let text = Arc::clone(&detail.text);
     DetailUpdate { key: job.key.clone(), uid: job.uid, about, after: detail.index, text, is_last: true }
 }

@@ -57,7 +57,8 @@ fn updates(attempt: &Attempt, output: TaskOutput) -> Result<Vec<DetailUpdate>, W
         TaskOutput::Planned { plan, parts, rows: expected_rows, fed, has_target, warning } => {
             tracing::info!(job = %job.key.name, run = run.id, parts, inputs = fed, "a job's run is planned");
             let (plan, mut updates) = plan.store(job, run)?;
-            let (state, plan) = (RunStage::Scoring, Some(plan));
+            let state = RunStage::Scoring;
+            let plan = Some(plan);
             updates.push(attempt.update(&Run {
                 state,
                 tries: 0,

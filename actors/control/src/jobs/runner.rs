@@ -63,7 +63,8 @@ impl Drop for KillOnDrop {
 
 impl JobRunner {
     pub(crate) fn new(cluster: &ClusterNode, inference: &Inference, mut config: JobsConfig) -> Arc<Self> {
-        let (consensus, artifacts) = (cluster.consensus.clone(), cluster.artifacts.clone());
+        let consensus = cluster.consensus.clone();
+        let artifacts = cluster.artifacts.clone();
         config.places.extend(config.databases.keys().map(|name| format!("db://{name}")));
         let batches = batch_logs::folder(cluster.data_dir());
         let readiness = inference.watch_readiness();
@@ -86,7 +87,8 @@ impl JobRunner {
             return;
         };
         let _kill = KillOnDrop(supervisor.get_cell());
-        let (mut applied, mut cache) = (self.consensus.watch_applied(), AssignmentCache::default());
+        let mut applied = self.consensus.watch_applied();
+        let mut cache = AssignmentCache::default();
         loop {
             let state = Arc::clone(&applied.borrow_and_update().state);
             let me = Assignee { node: self.consensus.node_id().get(), boot: self.consensus.boot().into() };
@@ -111,7 +113,8 @@ impl JobRunner {
     async fn request(&self, assignment: &Assignment, task: WorkerTask) -> Result<WorkerRequest, WorkError> {
         let Assignment { job: resource, run, .. } = assignment;
         let unreadable = || WorkError::Permanent("this node cannot read the job".to_owned());
-        let (job, config) = (assignment.spec.as_ref().ok_or_else(unreadable)?, &self.config);
+        let job = assignment.spec.as_ref().ok_or_else(unreadable)?;
+        let config = &self.config;
         let version = self.version(assignment, &job.model);
         let model = match (&task, &version) {
             // The node's server runs the model for a stream, whichever version a request gets.
@@ -138,7 +141,8 @@ impl JobRunner {
         });
         let mut spec = serde_json::from_str::<Value>(&resource.document).unwrap_or_default()["spec"].take();
         let from = Vec::from_iter(job.from.as_slice().iter().map(|address| job.fill(address, &run.run)));
-        (spec["from"], spec["to"]) = (json!(from), json!(job.fill(&job.to, &run.run)));
+        spec["from"] = json!(from);
+        spec["to"] = json!(job.fill(&job.to, &run.run));
         for (field, sql) in job.sql_with_placeholders() {
             spec[field] = json!(job.fill(sql, &run.run));
         }
@@ -183,7 +187,8 @@ impl JobRunner {
     }
 
     fn version(&self, assignment: &Assignment, model: &str) -> Option<Arc<Version>> {
-        let (state, run) = (self.consensus.applied().state, &assignment.run.run);
+        let state = self.consensus.applied().state;
+        let run = &assignment.run.run;
         let versions = state.models.get(model)?.versions.values();
         // Versions with the same file may have different settings, so the one with the run's label comes first.
         let same_file = versions.filter(|version| version.digest.to_string() == run.digest);
@@ -199,7 +204,8 @@ impl JobHost for JobRunner {
         actor: &'a ActorRef<WorkerEvent>,
     ) -> BoxFuture<'a, Result<TaskOutput, WorkError>> {
         Box::pin(async move {
-            let (mut request, mut result) = (self.request(assignment, task).await?, None);
+            let mut request = self.request(assignment, task).await?;
+            let mut result = None;
             let log = self.begin_log(assignment, &mut request)?;
             let on_line = |line: &str| match serde_json::from_str(line) {
                 // The actor gets the result only once the process has exited.
@@ -224,15 +230,16 @@ impl JobHost for JobRunner {
                 (None, Err(error)) => error.to_string(),
                 (None, Ok(())) => "it ended without a result".to_owned(),
             };
-            let (job, work) = (&assignment.job.key.name, assignment.id().detail);
+            let job = &assignment.job.key.name;
+            let work = assignment.id().detail;
             tracing::warn!(%job, model, work, why, "a process died over a job's work");
             Err(WorkError::Crashed(why))
         })
     }
 
     fn propose(&self, details: Vec<DetailUpdate>) -> BoxFuture<'_, Result<(), Rejection>> {
-        let (principal, request_id) =
-            (Principal::node(self.consensus.node_id()), RequestId::new(Uuid::now_v7()));
+        let principal = Principal::node(self.consensus.node_id());
+        let request_id = RequestId::new(Uuid::now_v7());
         let command = Command::Resource(ResourceCommand::SetDetails { details });
         Box::pin(async move {
             loop {

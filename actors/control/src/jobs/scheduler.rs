@@ -297,7 +297,8 @@ enum Termination {
 
 /// Ends a run that has failed, or whose job or input has changed.
 fn termination(parsed: &ParsedJob, stored: &StoredRun, now: SchedulerTime) -> Option<Termination> {
-    let (resource, run) = (&parsed.resource, &stored.run);
+    let resource = &parsed.resource;
+    let run = &stored.run;
     let end =
         |state: RunStage, why: &str| Some(Termination::End(end_run(resource, stored, state, why, now.wall)));
     let commits_its_plan = run.state == RunStage::Committing && run.has_target;
@@ -369,7 +370,9 @@ fn stream_steps(parsed: &ParsedJob, workers: &[WorkerNode], now: SchedulerTime) 
         return end(RunStage::Failed, &failed.part.why);
     }
     if stored.run.state == RunStage::Waiting {
-        let (state, began, revision) = (RunStage::Scoring, format_time(now.wall), resource.revision.get());
+        let state = RunStage::Scoring;
+        let began = format_time(now.wall);
+        let revision = resource.revision.get();
         let run = Run { state, began, revision, ..stored.run.clone() };
         return vec![set_detail(resource, run_name(&stored.id), stored.index, &run)];
     }
@@ -471,7 +474,9 @@ fn assign(
     nodes: usize,
     now: SchedulerTime,
 ) -> DetailUpdate {
-    let (job, on, run) = (&parsed.resource, Some(assignee), stored.run.clone());
+    let job = &parsed.resource;
+    let on = Some(assignee);
+    let run = stored.run.clone();
     match work {
         Work::Part(number, stored_part) => {
             let part =

@@ -98,8 +98,10 @@ fn missing_dates(cluster: &ClusterView<'_>) -> Vec<Reading> {
 /// A run is late if it takes longer than `finishWithin` or, without that, if the next one is due.
 fn late_jobs(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let late = |resource: &Arc<Resource>| {
-        let (job, run) = (spec_of::<Job>(resource)?, active_run(&runs_of(resource))?.run.clone());
-        let (at, stage): (Timestamp, _) = (run.due_since().parse().ok()?, run.state.name());
+        let job = spec_of::<Job>(resource)?;
+        let run = active_run(&runs_of(resource))?.run.clone();
+        let at: Timestamp = run.due_since().parse().ok()?;
+        let stage = run.state.name();
         let (since, why) = match job.finish_within {
             Some(within) if cluster.now.duration_since(at).unsigned_abs() <= within.0 => return None,
             Some(within) => (at.checked_add(within.0).ok(), format!("; it may take {within}")),

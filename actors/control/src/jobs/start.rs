@@ -53,7 +53,8 @@ pub fn decide(
     (details, level): (usize, FeatureLevel),
     now: Timestamp,
 ) -> Result<Start, StartError> {
-    let (key, runs) = (&resource.key, runs_of(resource));
+    let key = &resource.key;
+    let runs = runs_of(resource);
     let wanted = wanted_run(job, request, now)?;
     let known = runs.iter().rfind(|known| request.run_id == Some(&known.run.run_id));
     let warning = request.time.and_then(|time| ignored_date(job).or_else(|| other_date(job, time, &wanted)));
@@ -66,7 +67,8 @@ pub fn decide(
     }
     let mut run = wanted;
     if let Some(known) = known {
-        let (earlier, name) = (&known.run, &known.run.run_id);
+        let earlier = &known.run;
+        let name = &known.run.run_id;
         let is_same_time = earlier.at == run.at || (!run.day.is_empty() && earlier.day == run.day);
         if earlier.is_dated != run.is_dated || (run.is_dated && !is_same_time) {
             let time =
@@ -136,7 +138,8 @@ fn wanted_run(
         let why = "`for` must be a date such as 2026-12-26, or a time with its offset such as 2026-12-26T03:00:00Z, in the years 1970 to 9998";
         StartError::Invalid(why.to_owned())
     })?;
-    let (is_dated, run_id) = (time.is_some(), run_id.unwrap_or_default().to_owned());
+    let is_dated = time.is_some();
+    let run_id = run_id.unwrap_or_default().to_owned();
     let day = time.filter(|time| time.len() == "2026-12-26".len()).unwrap_or_default().to_owned();
     Ok(Run { at: format_time(at), day, is_dated, run_id, asked: format_time(now), ..Run::default() })
 }
@@ -209,7 +212,8 @@ pub fn resume(job: &Resource, known: &StoredRun, level: FeatureLevel) -> Vec<Det
     // The parts keep their own node seconds, so only the rest is kept here.
     let of_parts: u64 = known.parts.values().map(|part| part.part.node_seconds).sum();
     let node_seconds = known.run.node_seconds.saturating_sub(of_parts);
-    let (ended, why) = (String::new(), String::new());
+    let ended = String::new();
+    let why = String::new();
     let run = Run { state, on: None, tries: 0, node_seconds, ended, why, warning, ..known.run.clone() };
     let mut updates = vec![set_detail(job, run_name(&known.id), known.index, &run)];
     for (number, part) in known.parts.iter().filter(|(_, part)| !part.part.is_done()) {

@@ -51,7 +51,8 @@ impl World {
     }
 
     fn decide(&self, time: Option<&str>, run_id: &str) -> Result<Start, StartError> {
-        let (job, request) = (self.job(), RunRequest { time, run_id: Some(run_id) });
+        let job = self.job();
+        let request = RunRequest { time, run_id: Some(run_id) };
         start::decide(&job, &spec_of(&job).unwrap(), request, (0, super::PARTITIONS_SINCE), self.now)
     }
 
@@ -75,7 +76,8 @@ impl World {
     }
 
     fn end(&mut self, id: &str, during: RunStage, state: RunStage) {
-        let (known, plan) = (self.run(id), Some(PlanRef { fencing_token: 1, chunks: 0 }));
+        let known = self.run(id);
+        let plan = Some(PlanRef { fencing_token: 1, chunks: 0 });
         let run = Run { state: during, plan, ..known.run };
         self.write(vec![set_detail(&self.job(), run_name(id), known.index, &run)]);
         let mut scored = self.run(id);
@@ -118,7 +120,8 @@ fn of_two_simultaneous_starts_one_is_written_and_the_other_then_joins_it() {
 #[test]
 fn a_failed_run_is_tried_again_unless_its_rows_may_be_there_twice() {
     let mut world = World::new("");
-    let (a, b) = (world.start(DAY, "a"), world.start(DAY, "b"));
+    let a = world.start(DAY, "a");
+    let b = world.start(DAY, "b");
     world.end(&a, RunStage::Scoring, RunStage::Failed);
     world.end(&b, RunStage::Committing, RunStage::Failed);
     assert_eq!(world.start(DAY, "b"), b, "the newest run is resumed");
@@ -175,7 +178,8 @@ fn a_backfill_is_bounded_and_leaves_room_for_the_scheduled_run() {
         assert_eq!(runs.iter().filter(|run| run.run.state == RunStage::Waiting).count(), 101);
         assert_eq!((runs[100].run.at.as_str(), runs[100].run.is_dated), ("2026-12-30T03:00:00Z", true));
     }
-    let (job, now) = (World::new("").job(), NOW.parse().unwrap());
+    let job = World::new("").job();
+    let now = NOW.parse().unwrap();
     let full = start::decide(
         &job,
         &spec_of(&job).unwrap(),

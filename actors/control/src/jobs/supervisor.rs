@@ -117,7 +117,8 @@ impl JobSupervisor {
 
 impl Child {
     fn restart_later(&mut self, reason: &str, supervisor: &ActorRef<JobSupervisorMessage>) {
-        let (id, wait) = (self.assignment.id(), self.backoff.next_wait());
+        let id = self.assignment.id();
+        let wait = self.backoff.next_wait();
         let job = &self.assignment.job.key.name;
         tracing::error!(%job, work = id.detail, reason, ?wait, "the actor of a job failed; restarting it");
         supervisor.send_after(wait, || JobSupervisorMessage::Restart(id));

@@ -60,7 +60,8 @@ impl TestNode {
         let spec = format!(r#"{{"model":"m","from":"{from}","to":"/out/"}}"#);
         let document =
             format!(r#"{{"apiVersion":"","kind":"","metadata":{{"name":"j"}},"spec":{spec}}}"#).into();
-        let (index, at) = (LogIndex::new(9), LogTime::from_micros(0));
+        let index = LogIndex::new(9);
+        let at = LogTime::from_micros(0);
         let detail = |(name, text): &(&str, &str)| {
             (Arc::<str>::from(*name), Detail { text: (*text).into(), index, at })
         };
@@ -152,7 +153,8 @@ async fn plans_and_results_are_stored_as_older_nodes_store_them() {
     let mut node =
         TestNode::assigned("/in/", &[("run A", r#"{"state":"planning","at":"","on":{"node":1,"boot":1}}"#)])
             .await;
-    let (plan, fed) = (EncodedPlan("A".repeat(3_504)), String::new());
+    let plan = EncodedPlan("A".repeat(3_504));
+    let fed = String::new();
     node.worker()
         .await
         .1

@@ -37,7 +37,8 @@ impl Log {
     fn new(spec: &str, nodes: &[u64]) -> Self {
         let key = ResourceKey { kind: "Job".parse().unwrap(), name: "nightly".parse().unwrap() };
         let document = format!(r#"{{"spec": {spec}}}"#).into();
-        let (uid, details) = (LogIndex::new(7), Default::default());
+        let uid = LogIndex::new(7);
+        let details = Default::default();
         let job =
             Resource { key, uid, revision: uid, document, status: None, is_terminating: false, details };
         let mut log = Self {
@@ -53,7 +54,8 @@ impl Log {
     }
 
     fn boot(&mut self, node: u64, boot: u64) {
-        let (assignee, places) = (Assignee { node, boot }, vec!["/data".to_owned()]);
+        let assignee = Assignee { node, boot };
+        let places = vec!["/data".to_owned()];
         self.workers.insert(
             node,
             WorkerNode { assignee, places, is_full: false, is_draining: false, is_stopping: false },
@@ -80,7 +82,8 @@ impl Log {
                 job.details.remove(&update.about);
                 continue;
             }
-            let (index, at) = (LogIndex::new(self.index), LogTime::from_micros(self.seconds * 1_000_000));
+            let index = LogIndex::new(self.index);
+            let at = LogTime::from_micros(self.seconds * 1_000_000);
             job.details.insert(update.about, Detail { text: update.text, index, at });
         }
         taken
@@ -185,7 +188,8 @@ fn a_partition_is_logged_by_one_attempt_and_scored_again_if_its_node_is_lost() {
     log.look();
     log.planned("A", 2);
     log.look();
-    let (kept, lost) = (finish(&mut log, 0), finish(&mut log, 1));
+    let kept = finish(&mut log, 0);
+    let lost = finish(&mut log, 1);
     assert_eq!(fate(&log.job, "A", 1, lost), Some(AttemptOutcome::Wait));
     log.workers.remove(&2);
     // A restart leaves the predictions on the node's disk.
@@ -240,7 +244,9 @@ fn the_part_of_a_stopping_node_goes_to_another_at_once() {
     log.look();
     assert_eq!(log.held("A"), [(0, 1)]);
     let stopping = log.workers.get_mut(&1).unwrap();
-    (stopping.is_full, stopping.is_draining, stopping.is_stopping) = (true, true, true);
+    stopping.is_full = true;
+    stopping.is_draining = true;
+    stopping.is_stopping = true;
     log.look();
     assert_eq!(log.held("A"), [(0, 2)]);
 }
@@ -260,8 +266,8 @@ fn a_stream_keeps_nothing_of_a_removed_node() {
 
 #[test]
 fn a_node_with_a_large_id_gets_its_consumer() {
-    let (spec, node) =
-        (r#"{"model": "churn", "from": "kafka://b:9092/in", "to": "kafka://b:9092/out"}"#, 1 << 40);
+    let spec = r#"{"model": "churn", "from": "kafka://b:9092/in", "to": "kafka://b:9092/out"}"#;
+    let node = 1 << 40;
     let mut log = Log::new(spec, &[node]);
     log.workers.values_mut().for_each(|worker| worker.places = vec!["kafka://b:9092".to_owned()]);
     while log.look() > 0 {}

@@ -55,7 +55,8 @@ impl RowCache {
     }
 
     pub(super) fn insert(&self, key: &[u8], values: &CachedRow, now: Instant) {
-        let (mut shard, bytes) = (self.shard(key, now), size(key, values));
+        let mut shard = self.shard(key, now);
+        let bytes = size(key, values);
         if bytes > self.shard_bytes_max || shard.rows.contains_key(key) {
             return;
         }

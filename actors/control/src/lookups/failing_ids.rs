@@ -50,7 +50,8 @@ pub(super) async fn isolate<Call: Future<Output = Result<Vec<StoredRow>, CallFai
         calls_left -= 1;
     }
     let mut rows = vec![StoredRow::Failed(Arc::from(why.as_str())); entities.len()];
-    let (mut failed, mut suspects) = (Vec::from_iter(std::iter::once(0..entities.len())), Vec::new());
+    let mut failed = Vec::from_iter(std::iter::once(0..entities.len()));
+    let mut suspects = Vec::new();
     // The calls for the suspects, and the one before them, are held back.
     while let Some(part) = failed.pop() {
         if part.len() == 1 {
@@ -101,7 +102,8 @@ mod tests {
         answered: Option<u64>,
         raises: impl Fn(u64, usize) -> bool,
     ) -> (Result<Vec<StoredRow>, String>, usize) {
-        let (entity, calls) = (|id: u64| vec![Value::from(id)], Cell::new(0));
+        let entity = |id: u64| vec![Value::from(id)];
+        let calls = Cell::new(0);
         let call = |entities: Vec<Entity>| {
             calls.set(calls.get() + 1);
             std::future::ready(

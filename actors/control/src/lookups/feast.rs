@@ -82,10 +82,11 @@ impl FeastClient {
         runtimes: &[Handle],
         tasks: &mut JoinSet<()>,
     ) -> Self {
-        let (spec, tls) = (Arc::new(spec.clone()), Arc::new(tls));
+        let spec = Arc::new(spec.clone());
+        let tls = Arc::new(tls);
         let start = |runtime: &Handle| {
-            let ((endpoints, endpoint), (problems, unreachable)) =
-                (watch::channel(None), watch::channel(None));
+            let (endpoints, endpoint) = watch::channel(None);
+            let (problems, unreachable) = watch::channel(None);
             tasks.spawn_on(keep_checking(Arc::clone(&spec), Arc::clone(&tls), endpoints, problems), runtime);
             Pool { endpoint, unreachable, calls: Semaphore::new(CALLS_MAX) }
         };

@@ -75,7 +75,8 @@ impl Inputs {
     /// Describes the first default that does not fit its input.
     pub fn unfit_default(&self, schema: &RequestSchema) -> Option<String> {
         self.0.iter().find_map(|(input, binding)| {
-            let (default, (data_type, shape)) = (binding.default.as_ref()?, schema.input_type(input)?);
+            let default = binding.default.as_ref()?;
+            let (data_type, shape) = schema.input_type(input)?;
             // YAML reads `no` as false and `01234` as a number.
             if data_type == DataType::Bytes && (default.is_number() || default.is_boolean()) {
                 return Some(format!("input '{input}' is a string, so its default must be in quotes"));
@@ -132,10 +133,11 @@ fn always_default(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let reports = cluster.live_reports().flat_map(|report| &report.lookups);
     let reports = Vec::from_iter(reports.filter(|report| !report.default_streaks.is_empty()));
     let reading = |resource: &Arc<Resource>| {
-        let (model, inputs) =
-            (cluster.state.models.get(resource.key.name.as_str())?, spec_of::<Inputs>(resource)?);
+        let model = cluster.state.models.get(resource.key.name.as_str())?;
+        let inputs = spec_of::<Inputs>(resource)?;
         let streak = |(input, binding): (&String, &Binding)| {
-            let (field, lookup) = (binding.field.as_ref().unwrap_or(input), &binding.lookup);
+            let field = binding.field.as_ref().unwrap_or(input);
+            let lookup = &binding.lookup;
             let of_lookup = reports.iter().filter(|report| report.name == *lookup);
             let rows: u64 = of_lookup.filter_map(|report| report.default_streaks.get(field)).sum();
             (rows >= DEFAULT_ROWS_MIN && binding.default.is_some()).then(|| {
@@ -145,7 +147,8 @@ fn always_default(cluster: &ClusterView<'_>) -> Vec<Reading> {
             })
         };
         let mut found = inputs.0.iter().filter_map(streak);
-        let (first, others) = (found.next()?, found.count());
+        let first = found.next()?;
+        let others = found.count();
         let others =
             if others > 0 { format!(" ({others} more inputs are like this)") } else { String::new() };
         Some(Reading::fact(ObjectRef::resource(Inputs::NAME, model.name.as_str()), first + &others))
@@ -160,7 +163,8 @@ fn always_default(cluster: &ClusterView<'_>) -> Vec<Reading> {
 fn unusable_bindings(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let state = cluster.state;
     let reading = |resource: &Arc<Resource>| {
-        let (model, inputs) = (state.models.get(resource.key.name.as_str())?, spec_of::<Inputs>(resource)?);
+        let model = state.models.get(resource.key.name.as_str())?;
+        let inputs = spec_of::<Inputs>(resource)?;
         let exists = |name: &&str| all_of::<Lookup>(state).any(|lookup| lookup.key.name.as_str() == *name);
         let absent = inputs.lookups().into_iter().find(|name| !exists(name));
         let why = absent.map(|name| format!("lookup '{name}' does not exist"));

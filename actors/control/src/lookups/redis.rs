@@ -44,7 +44,8 @@ impl Connection {
         let failure = |error: RedisError| ReadFailure::from(describe(&error));
         match self {
             Self::Server(mut server) => {
-                let (count, mut pipeline) = (commands.len(), Pipeline::with_capacity(commands.len()));
+                let count = commands.len();
+                let mut pipeline = Pipeline::with_capacity(commands.len());
                 for command in commands {
                     pipeline.add_command(command);
                 }

@@ -22,7 +22,8 @@ pub(super) struct RedisAddress {
 impl RedisAddress {
     /// Leaves out the password, because a server may repeat the arguments of a command that it refuses.
     pub(super) fn describe(&self, error: &redis::RedisError) -> String {
-        let (text, password) = (super::redis::describe(error), self.info.redis_settings().password());
+        let text = super::redis::describe(error);
+        let password = self.info.redis_settings().password();
         password
             .filter(|password| !password.is_empty())
             .map_or_else(|| text.clone(), |password| text.replace(password, "…"))
@@ -44,7 +45,9 @@ impl RedisAddress {
         let info = url.as_str().into_connection_info();
         let info = info.map_err(|_| "its `url` is not an address such as redis://HOST:6379/0".to_owned())?;
         let mut settings = info.redis_settings().clone();
-        let (mut client_name, mut connect_timeout, mut response_timeout) = (None, None, None);
+        let mut client_name = None;
+        let mut connect_timeout = None;
+        let mut response_timeout = None;
         for (option, value) in url.query_pairs().filter(|(_, value)| !value.is_empty()) {
             let wrong = |problem: &str| format!("the option `{option}` in its `url` {problem}");
             let seconds = || {
@@ -105,8 +108,8 @@ impl RedisAddress {
                 _ => return Err("its `url` has an unknown option after a `?`".to_owned()),
             }
         }
-        let (info, connect_timeout) =
-            (info.set_redis_settings(settings), connect_timeout.or(response_timeout));
+        let info = info.set_redis_settings(settings);
+        let connect_timeout = connect_timeout.or(response_timeout);
         Ok(Self { url, info, tls, client_name, connect_timeout, response_timeout })
     }
 }

@@ -125,7 +125,8 @@ async fn follow_cluster(connector: &Connector, link: &watch::Sender<Link>) -> St
         Ok(cluster) => cluster,
         Err(why) => return connector.diagnose().await.map_or(why, |found| found.why),
     };
-    let (mut failures, mut has_answered) = (0, false);
+    let mut failures = 0;
+    let mut has_answered = false;
     loop {
         let any_node = RoutingInfo::SingleNode(SingleNodeRoutingInfo::Random);
         match cluster.route_command(redis::cmd("PING"), any_node).await {
@@ -146,7 +147,10 @@ async fn follow_cluster(connector: &Connector, link: &watch::Sender<Link>) -> St
                     link.send_replace(Link::Down(describe(&error)));
                 }
             }
-            _ => (failures, has_answered) = (0, true),
+            _ => {
+                failures = 0;
+                has_answered = true;
+            }
         }
         if failures < CLUSTER_FAILURES_MAX {
             link.send_replace(Link::Up(Connection::Cluster(cluster.clone())));
@@ -287,7 +291,8 @@ impl Connector {
     /// Returns the connection, the future that does its reads and writes, and its address.
     async fn open(&self) -> Result<(MultiplexedConnection, BoxFuture<'static, ()>, RedisAddress), String> {
         let address = self.address().await?;
-        let (info, patience) = (&address.info, address.connect_timeout.unwrap_or(PATIENCE));
+        let info = &address.info;
+        let patience = address.connect_timeout.unwrap_or(PATIENCE);
         let stream = timeout(patience, self.stream(&address)).await.map_err(|_| too_slow(patience))??;
         let config = AsyncConnectionConfig::new().set_response_timeout(address.response_timeout);
         let opened = MultiplexedConnection::new_with_config(info.redis_settings(), stream, config).await;

@@ -71,7 +71,8 @@ pub(super) fn announced_node(slots: &Value) -> Option<(String, u16)> {
 /// Returns the host and the port of the primary. Each Sentinel is queried without the credentials of the address, which
 /// one without a password would refuse, and then with them.
 pub(super) async fn primary(address: &RedisAddress, spec: &SentinelSpec) -> Result<ConnectionAddr, String> {
-    let (settings, certificates) = (address.info.redis_settings(), certificates(address).await?);
+    let settings = address.info.redis_settings();
+    let certificates = certificates(address).await?;
     let others = spec.others().map(|other| address.at(other).info.addr().clone());
     let sentinels = Vec::from_iter([address.info.addr().clone()].into_iter().chain(others));
     let ask = async |is_authenticated: bool| {

@@ -86,7 +86,8 @@ fn failing(cluster: &ClusterView<'_>) -> Vec<Reading> {
                 format!("node {node} cannot reach the store: {}", report.unreachable),
             ));
         }
-        let (failures, all) = (sum(reports, |one| one.failures), sum(reports, |one| one.round_trips));
+        let failures = sum(reports, |one| one.failures);
+        let all = sum(reports, |one| one.round_trips);
         let (node, report) = reports.iter().find(|(_, report)| report.failures > 0)?;
         let why = format!(
             "{failures} of {all} round trips failed in the last minute; on node {node}: {}",
@@ -103,7 +104,8 @@ pub(crate) fn outages(cluster: &ClusterView<'_>) -> BTreeMap<String, String> {
 
 fn miss_ratio(cluster: &ClusterView<'_>) -> Vec<Reading> {
     for_each_lookup(cluster, |about, reports| {
-        let (misses, ids) = (sum(reports, |one| one.misses), sum(reports, |one| one.ids));
+        let misses = sum(reports, |one| one.misses);
+        let ids = sum(reports, |one| one.ids);
         Some(Reading {
             requests: ids,
             ..Reading::amount(about, (ids > 0).then(|| misses as f64 / ids as f64))
@@ -121,13 +123,16 @@ fn latency_p99(cluster: &ClusterView<'_>) -> Vec<Reading> {
 
 /// Interpolates within a bucket, as Prometheus does. `at_most` returns the cumulative count of a bucket.
 pub(super) fn quantile(share: f64, count: u64, at_most: impl Fn(usize) -> u64) -> Option<f64> {
-    let (rank, mut lower, mut below) = (share * count as f64, 0.0, 0.0);
+    let rank = share * count as f64;
+    let mut lower = 0.0;
+    let mut below = 0.0;
     for (bucket, upper) in BUCKETS.into_iter().enumerate() {
         let within = at_most(bucket) as f64;
         if within >= rank && within > below {
             return Some(lower + (upper - lower) * (rank - below) / (within - below));
         }
-        (lower, below) = (upper, within);
+        lower = upper;
+        below = within;
     }
     (count > 0).then_some(lower)
 }

@@ -95,7 +95,8 @@ impl LookupStore {
     /// Connects in the background, once on each runtime. The last runtime serves the threads that are no cores.
     /// Returns `None` only for a document that was not checked.
     pub(super) fn connect(spec: &Lookup, metrics: StoreMetrics, runtimes: &[Handle]) -> Option<Self> {
-        let (mut tasks, tls) = (JoinSet::new(), spec.tls.clone());
+        let mut tasks = JoinSet::new();
+        let tls = spec.tls.clone();
         let backend = match &spec.redis {
             Some(redis) => Backend::Redis(RedisClient::connect(redis, tls, runtimes, &mut tasks)?),
             None => Backend::Feast(FeastClient::connect(spec.feast.as_ref()?, tls, runtimes, &mut tasks)),

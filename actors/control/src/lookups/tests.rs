@@ -46,7 +46,8 @@ fn a_lookup_that_cannot_work_is_refused_without_repeating_a_password() {
 
 #[test]
 fn the_cache_forgets_by_age_and_stays_within_its_size() {
-    let (cache, now) = (RowCache::new(Duration::from_secs(30), 1 << 20), Instant::now());
+    let cache = RowCache::new(Duration::from_secs(30), 1 << 20);
+    let now = Instant::now();
     let values: CachedRow = [Some(StoredValue { text: vec![0; 1_000], updated: None })].into();
     let key = |number: usize| RowCache::key(7, &[number.to_string()]);
     (0..10_000).for_each(|number| cache.insert(&key(number), &values, now));

@@ -17,7 +17,8 @@ impl Quality {
         let versions =
             spec.candidate().and_then(|to| model.versions.get(&spec.from).zip(model.versions.get(to)));
         let Some((stable, candidate)) = versions else { return Ok(()) };
-        let (capture, stages) = (document_of::<Capture>(state, model.name.as_str()), spec.stages());
+        let capture = document_of::<Capture>(state, model.name.as_str());
+        let stages = spec.stages();
         for gate in spec.gates() {
             let GateTest::Quality { metric, .. } = gate.test else { continue };
             if metric.is_custom() && !self.custom_metrics.contains_key(metric.name()) {
@@ -79,7 +80,9 @@ impl Quality {
     }
 
     fn check_metric(&self, metric: Metric, version: &Version) -> Result<(), String> {
-        let (outputs, name, label) = (&version.signature.outputs, metric.name(), &version.label);
+        let outputs = &version.signature.outputs;
+        let name = metric.name();
+        let label = &version.label;
         let meaning = Meaning::of(self, outputs, version.classes.as_deref().unwrap_or_default());
         let (task, kind) = match self.task {
             Some(QualityTask::Regression) => (Task::Regression, "predicts numbers"),

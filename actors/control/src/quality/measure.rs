@@ -98,7 +98,8 @@ fn add_versions(query: &mut QualityQuery, quality: &Quality, versions: &[KnownVe
 fn default_element(versions: &[KnownVersion]) -> Option<String> {
     versions.iter().rev().find_map(|version| {
         let score = choose_score(&version.outputs, &version.classes, None, Purpose::Ranking).ok()?;
-        let (output, column) = (&version.outputs[score.output].name, score.column?);
+        let output = &version.outputs[score.output].name;
+        let column = score.column?;
         Some(
             score.class.map_or_else(|| format!("{output}[{}]", column + 1), |class| by_class(output, &class)),
         )
@@ -148,8 +149,8 @@ impl Quality {
         if from_unix_us > 0 {
             query.from_us = from_unix_us.min(query.until_us);
         }
-        let (range, zone) =
-            (Period { from_us: query.from_us, until_us: query.until_us }, periods::time_zone(&time_zone)?);
+        let range = Period { from_us: query.from_us, until_us: query.until_us };
+        let zone = periods::time_zone(&time_zone)?;
         query.periods =
             every.map(|every| every.divide(range, &zone, PERIODS_MAX)).transpose()?.unwrap_or_default();
         query.has_segments_by_period = with_segment_periods;

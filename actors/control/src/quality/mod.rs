@@ -279,7 +279,8 @@ impl Quality {
     /// The query for a time range of length `last`, which ends with the newest predictions that count.
     pub fn query(&self, now: Timestamp, last: Duration) -> QualityQuery {
         let micros = |duration: Duration| i64::try_from(duration.as_micros()).unwrap_or(i64::MAX);
-        let (after, now_us) = (self.after.map(|after| after.0), now.as_microsecond());
+        let after = self.after.map(|after| after.0);
+        let now_us = now.as_microsecond();
         let until_us = now_us.saturating_sub(after.map_or(0, micros)).max(0);
         QualityQuery {
             labels: self.table().map(LabelSource::to_read),

@@ -75,11 +75,13 @@ impl QualityMonitor {
 
     /// Runs forever, and makes one measurement at a time.
     pub async fn run(self: Arc<Self>) {
-        let (mut planned_for, mut plan) = (None::<Arc<State>>, BTreeMap::new());
+        let mut planned_for = None::<Arc<State>>;
+        let mut plan = BTreeMap::new();
         loop {
             let state = self.consensus.applied().state;
             if !self.consensus.status().is_leader {
-                (planned_for, plan) = (None, BTreeMap::new());
+                planned_for = None;
+                plan = BTreeMap::new();
             } else if !planned_for.as_ref().is_some_and(|known| has_same_documents(known, &state)) {
                 plan = wanted(&state);
                 planned_for = Some(state);

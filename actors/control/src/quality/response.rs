@@ -109,7 +109,8 @@ pub fn label_account(response: &QualityResponse, number: impl Fn(u64) -> String)
 }
 
 fn group(report: &QualityReport, group: &Group, range: Period, alpha: Alpha) -> QualityGroup {
-    let (period, segment) = (group.period.unwrap_or(range), group.segment.as_ref());
+    let period = group.period.unwrap_or(range);
+    let segment = group.segment.as_ref();
     let calibration = group.calibration.iter().map(|bin| CalibrationBin {
         from: bin.from,
         until: bin.until,
@@ -173,7 +174,8 @@ fn metric(name: &str, measured: &Measured, alpha: Alpha) -> QualityMetric {
     match measured {
         Ok(estimate) => {
             let interval = estimate.interval(alpha);
-            let (low, high) = (Some(interval.lower()), Some(interval.upper()));
+            let low = Some(interval.lower());
+            let high = Some(interval.upper());
             QualityMetric { name, value: Some(estimate.value), low, high, unknown: String::new() }
         }
         Err(why) => QualityMetric { name, unknown: why.clone(), ..QualityMetric::default() },
@@ -305,7 +307,8 @@ mod tests {
             (Metric::LogLoss, change(0.05)),
             (Metric::Calibration, change(0.05)),
         ];
-        let (baseline, candidate) = (version("v2"), version("v3"));
+        let baseline = version("v2");
+        let candidate = version("v3");
         let compared = PairedComparison {
             baseline,
             candidate,

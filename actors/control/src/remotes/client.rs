@@ -80,7 +80,8 @@ impl ServiceClient {
         runtime: Handle,
         answer_bytes_max: usize,
     ) -> Self {
-        let (calls, endpoint) = (Semaphore::new(spec.concurrency()), Mutex::default());
+        let calls = Semaphore::new(spec.concurrency());
+        let endpoint = Mutex::default();
         Self {
             name,
             spec,
@@ -107,7 +108,8 @@ impl ServiceClient {
         if let Err(problem) = self.read_metadata(endpoint).await {
             return Some(problem);
         }
-        let (path, mut url) = (self.spec.health.as_ref()?, endpoint.url.clone());
+        let path = self.spec.health.as_ref()?;
+        let mut url = endpoint.url.clone();
         url.set_path(path);
         let error = self.ask(endpoint, Request::get(&url)).await.err()?;
         Some(format!("at {path}, {}", error.into_reason()))
@@ -136,7 +138,8 @@ impl ServiceClient {
     }
 
     async fn read_endpoint(&self) -> Result<Arc<Endpoint>, String> {
-        let (url, mut headers) = (self.spec.url.read().await?, Vec::new());
+        let url = self.spec.url.read().await?;
+        let mut headers = Vec::new();
         for (name, secret) in &self.spec.headers {
             let header = name
                 .parse::<HeaderName>()
@@ -172,7 +175,8 @@ impl ServiceClient {
                 ..RemoteMetadata::default()
             });
         }
-        let (address, is_grpc) = (address_of(endpoint)?, self.spec.format == Format::V2Grpc);
+        let address = address_of(endpoint)?;
+        let is_grpc = self.spec.format == Format::V2Grpc;
         let request =
             if is_grpc { grpc(address.grpc_metadata()) } else { Request::get(address.metadata_url()) };
         let answer = self.ask(endpoint, request).await;
@@ -195,7 +199,8 @@ impl ServiceClient {
     }
 
     async fn answer(&self, call: &RemoteCall<'_>) -> Result<RemoteAnswer, RunError> {
-        let (endpoint, format) = (self.endpoint().await.map_err(outage)?, self.spec.format);
+        let endpoint = self.endpoint().await.map_err(outage)?;
+        let format = self.spec.format;
         match &call.terms.parts.body {
             _ if format.has_tensors() => Ok(self.tensors(&endpoint, call).await?.into()),
             Some(body) => self.pass_on(&endpoint, body, call).await,
@@ -267,7 +272,8 @@ impl ServiceClient {
             Ok::<_, RunError>((body, response, rows))
         };
         let mut answers = stream::iter(bodies).map(post).buffered(ROWS_AT_ONCE_MAX);
-        let (mut values, mut total_bytes) = (Vec::new(), 0);
+        let mut values = Vec::new();
+        let mut total_bytes = 0;
         let mut first_call = None;
         while let Some((body, response, rows)) = answers.try_next().await? {
             let answer = endpoint.without_secrets(response.body.clone());
@@ -306,9 +312,10 @@ impl ServiceClient {
             Some(declared) => declared,
             None => self.read_metadata(endpoint).await.map_err(outage)?.inputs.into(),
         };
-        let (address, inputs) =
-            (address_of(endpoint).map_err(outage)?, tensors::for_server(call.inputs, &declared));
-        let (inputs, parts) = (inputs.map_err(unfit)?, &call.terms.parts);
+        let address = address_of(endpoint).map_err(outage)?;
+        let inputs = tensors::for_server(call.inputs, &declared);
+        let inputs = inputs.map_err(unfit)?;
+        let parts = &call.terms.parts;
         if self.spec.format == Format::V2Grpc {
             let request = grpc(address.grpc_infer(inputs, parts, call.outputs));
             return tensors::grpc_outputs(&self.call(endpoint, request, call).await?.body)
@@ -370,7 +377,8 @@ impl ServiceClient {
         request: Request,
         parts: &CallerParts,
     ) -> Result<Response, (Outcome, Option<String>)> {
-        let (timeout, request) = (self.spec.timeout(), request.retry(Retry::NEVER).follow_redirects(false));
+        let timeout = self.spec.timeout();
+        let request = request.retry(Retry::NEVER).follow_redirects(false);
         let request = endpoint.path_secrets.iter().fold(request, |request, secret| request.secret(secret));
         let request =
             request.credentials(&endpoint.credentials).timeout(timeout).body_bytes_max(self.answer_bytes_max);

@@ -161,7 +161,8 @@ pub(super) fn outputs_of(format: Format, rows: &[Value], call: &RemoteCall<'_>) 
         return RemoteAnswer::default();
     }
     let output = |TensorSpec { name, data_type, shape, .. }: &TensorSpec| {
-        let (values, is_text) = (column(rows, name), *data_type == DataType::Bytes);
+        let values = column(rows, name);
+        let is_text = *data_type == DataType::Bytes;
         let column = if is_text && shape.len() == 1 {
             texts_of_json(&values)
         } else {

@@ -119,7 +119,8 @@ mod tests {
             shape: vec![3],
             optional: false,
         };
-        let (count, flag) = (spec("a\"", DataType::Int64), spec("b", DataType::Bool));
+        let count = spec("a\"", DataType::Int64);
+        let flag = spec("b", DataType::Bool);
         let inputs = [
             RemoteInput { spec: count, has_floats: true, raw: raw([7.0, f64::NAN, 0.5]) },
             RemoteInput { spec: flag, has_floats: true, raw: raw([1.0, 0.0, f64::NAN]) },

@@ -54,7 +54,8 @@ impl Remotes {
         model: &str,
         envelope: Option<Envelope>,
     ) -> Option<Arc<ServiceClient>> {
-        let (name, mut clients) = (document.key.name.as_str(), self.clients.lock());
+        let name = document.key.name.as_str();
+        let mut clients = self.clients.lock();
         let known = clients.get(name).filter(|(revision, _)| *revision >= document.revision);
         if let Some((_, client)) =
             known.filter(|(_, client)| client.envelope == envelope || client.spec.model != model)

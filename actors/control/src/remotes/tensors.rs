@@ -142,12 +142,14 @@ pub(super) fn for_server(
     declared: &[TensorSpec],
 ) -> Result<Vec<RemoteInput>, String> {
     let fitted = |input: &RemoteInput| {
-        let (mut input, own) = (input.clone(), input.spec.data_type);
+        let own = input.spec.data_type;
+        let mut input = input.clone();
         let is_wide = input.has_floats && own == DataType::Fp32;
         if let Some(rounded) =
             is_wide.then(|| starling_tensors::cast(DataType::Fp64, &input.raw, own)).flatten()
         {
-            (input.raw, input.has_floats) = (rounded.into(), false);
+            input.raw = rounded.into();
+            input.has_floats = false;
         }
         let is_text = own == DataType::Bytes;
         if input.has_floats || is_text && bytes_elements::slices(&input.raw).any(|text| text == MISSING_TEXT)

@@ -57,7 +57,9 @@ pub async fn run<C: Controller>(consensus: Consensus, controller: Arc<C>) {
 
 /// Returns `None` if the resource has this status already.
 pub fn status_update(resource: &Resource, status: String) -> Option<StatusUpdate> {
-    let (key, uid, revision) = (resource.key.clone(), resource.uid, resource.revision);
+    let key = resource.key.clone();
+    let uid = resource.uid;
+    let revision = resource.revision;
     (resource.status.as_deref() != Some(&*status)).then(|| StatusUpdate {
         key,
         uid,
@@ -94,7 +96,8 @@ async fn round<C: Controller>(consensus: &Consensus, controller: &C, state: &Arc
 /// Proposes a command in the name of this node. Returns whether the command has changed anything, or `None`
 /// if it was not recorded.
 pub async fn propose(consensus: &Consensus, command: ResourceCommand) -> Option<bool> {
-    let (principal, request_id) = (Principal::node(consensus.node_id()), RequestId::new(Uuid::now_v7()));
+    let principal = Principal::node(consensus.node_id());
+    let request_id = RequestId::new(Uuid::now_v7());
     let command = Command::Resource(command);
     match consensus.propose(&principal, request_id, command, PROPOSE_TIMEOUT).await {
         Ok(accepted) => Some(accepted.changed),

@@ -79,7 +79,9 @@ pub struct KindInfo {
 
 impl KindInfo {
     pub(crate) const fn of<K: Kind>() -> Self {
-        let (name, plural, has_finalizer) = (K::NAME, K::PLURAL, K::HAS_FINALIZER);
+        let name = K::NAME;
+        let plural = K::PLURAL;
+        let has_finalizer = K::HAS_FINALIZER;
         Self {
             name,
             plural,

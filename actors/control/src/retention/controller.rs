@@ -54,14 +54,15 @@ impl RetentionController {
 
     /// `None` until every reachable node has said which versions it has loaded.
     fn complete_view(&self) -> Option<Arc<ReadinessView>> {
-        let (view, health) = (Arc::clone(&self.readiness.borrow()), self.peers.health().borrow().clone());
+        let view = Arc::clone(&self.readiness.borrow());
+        let health = self.peers.health().borrow().clone();
         (health.is_confirmed && health.healthy.iter().all(|node| view.node(*node).is_some())).then_some(view)
     }
 
     async fn delete(&self, model: ModelName, ordinal: Ordinal) -> bool {
         let command = ModelCommand::DeleteVersion { model, version: VersionRef::Ordinal(ordinal) };
-        let (principal, request_id) =
-            (Principal::node(self.consensus.node_id()), RequestId::new(Uuid::now_v7()));
+        let principal = Principal::node(self.consensus.node_id());
+        let request_id = RequestId::new(Uuid::now_v7());
         let proposed =
             self.consensus.propose(&principal, request_id, Command::Model(command), PROPOSE_TIMEOUT).await;
         proposed
@@ -80,7 +81,8 @@ impl Controller for RetentionController {
         {
             return Vec::new();
         }
-        let (began, mut statuses) = (Instant::now(), Vec::new());
+        let began = Instant::now();
+        let mut statuses = Vec::new();
         let mut known = (Arc::clone(state), Uses::of(state));
         for key in Vec::from_iter(all_of::<VersionRetention>(state).map(|resource| &resource.key)) {
             while let Some(view) = self.complete_view() {

@@ -98,7 +98,8 @@ pub(super) fn old_versions<'a>(
     let last_rollout = of_model.max_by_key(|rollout| rollout.started_at);
     let target = state.rollback_target(model).map(|target| target.ordinal);
     let need = move |version: &Version| {
-        let (ordinal, label) = (version.ordinal, &version.label);
+        let ordinal = version.ordinal;
+        let label = &version.label;
         if route.is_some_and(|route| route.names(ordinal)) {
             return Some(Need::Route);
         }
@@ -138,7 +139,8 @@ pub(super) fn old_versions<'a>(
 /// Returns the unused fields that the model would no longer know without this version, and the required fields.
 pub fn fields_lost(state: &State, model: &Model, ordinal: Ordinal) -> (Vec<String>, Vec<String>) {
     let remaining = Model { versions: model.versions.without(&ordinal), ..model.clone() };
-    let (before, after) = (RequestSchema::of(state, model, None), RequestSchema::of(state, &remaining, None));
+    let before = RequestSchema::of(state, model, None);
+    let after = RequestSchema::of(state, &remaining, None);
     let lost =
         before.fields.iter().filter(|field| field.is_input() && !field.is_used && !after.knows(&field.name));
     let required = before.fields.iter().filter(|field| field.presence == Presence::Required);

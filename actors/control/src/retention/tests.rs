@@ -47,7 +47,8 @@ fn put(cluster: &mut TestState, kind: &str, spec: &Value, detail: Option<Value>)
 fn prune_with(cluster: &mut TestState, listed: &[&str], loaded: &[u64]) -> Vec<String> {
     let rule = VersionRetention { keep: 2, listed: listed.iter().map(ToString::to_string).collect() };
     loop {
-        let (state, uses) = (cluster.state.clone(), Uses::of(&cluster.state));
+        let state = cluster.state.clone();
+        let uses = Uses::of(&cluster.state);
         let is_loaded = |ordinal: Ordinal| loaded.contains(&ordinal.get());
         let old =
             Vec::from_iter(old_versions(&state, state.models.get("m").unwrap(), &rule, &uses, is_loaded));

@@ -32,7 +32,8 @@ pub(super) fn to_report(rollout: &Rollout, plan: &RolloutPlan) -> Option<Waiting
         ManualAction::Winner(why) => (why, true, false),
         ManualAction::Obstacle(why) => (why, false, true),
     };
-    let (name, revision) = (rollout.name.to_string(), rollout.revision.get());
+    let name = rollout.name.to_string();
+    let revision = rollout.revision.get();
     Some(WaitingRollout { name, revision, why, has_winner, has_obstacle })
 }
 
@@ -123,7 +124,9 @@ fn message(
     UnsentNotification { index, place }: UnsentNotification,
     at: WallTime,
 ) -> Message {
-    let (name, model, why) = (&rollout.name, &rollout.spec.model, &waiting.why);
+    let name = &rollout.name;
+    let model = &rollout.spec.model;
+    let why = &waiting.why;
     let (event, happened) = if waiting.has_winner {
         ("winner found", "has a winner")
     } else {
@@ -199,7 +202,8 @@ mod tests {
         let waiting_rollouts = to_report(&world.rollout(), &plan).into_iter().collect();
         let reports = [NodeReport { waiting_rollouts, ..NodeReport::default() }];
         let state = &world.cluster.state;
-        let (applied, now) = (LogIndex::new(world.cluster.index), WallTime::from_unix_micros(0));
+        let applied = LogIndex::new(world.cluster.index);
+        let now = WallTime::from_unix_micros(0);
         let due = take_due(deferred, (state, applied), &reported(state, &reports), now);
         due.iter().map(|due| due.message.details["text"].as_str().unwrap().to_owned()).collect()
     }

@@ -373,7 +373,8 @@ fn started(
         let known = state.models.get(model.as_str()).and_then(|model| model.version(version));
         if let Some(ordinal) = known.filter(|known| known.phase == Phase::Retired).map(|known| known.ordinal)
         {
-            let (model, version) = (model.clone(), version.clone());
+            let model = model.clone();
+            let version = version.clone();
             apply(&mut state, Command::Model(ModelCommand::Recall { model: model.clone(), version }))?;
             apply(&mut state, Command::Model(ModelCommand::MarkReady { model, ordinal }))?;
         }

@@ -137,8 +137,9 @@ fn difference(
     let look = plan.arms.experiment()?;
     let result = look.outcome.arms.iter().find(|result| look.arms.get(result.arm) == Some(&version))?;
     let comparison = result.comparison.as_ref().ok()?;
-    let (advantage, lower, upper) =
-        (comparison.advantage, comparison.interval.lower(), comparison.interval.upper());
+    let advantage = comparison.advantage;
+    let lower = comparison.interval.lower();
+    let upper = comparison.interval.upper();
     let (value, lower, upper) = if rollout.spec.reward()?.higher_is_better {
         (advantage, lower, upper)
     } else {
@@ -204,7 +205,8 @@ fn beliefs(rollout: &Rollout, measures: &Measures, plan: &RolloutPlan, version: 
         }
         _ => (lower, upper),
     };
-    let (strategy, look) = (&rollout.spec.strategy, &plan.arms);
+    let strategy = &rollout.spec.strategy;
+    let look = &plan.arms;
     if let Strategy::AbTest(experiment) = strategy {
         let interval = measures.rewards.get(&version).and_then(|sums| mean_interval(experiment, sums));
         return Beliefs { reward_interval: interval.map(within), ..Beliefs::default() };
@@ -215,7 +217,8 @@ fn beliefs(rollout: &Rollout, measures: &Measures, plan: &RolloutPlan, version: 
     let Some((_, outlook)) = look.arms.iter().find(|(arm, _)| *arm == version) else {
         return Beliefs::default();
     };
-    let (mean, deviation) = (outlook.posterior_mean, outlook.posterior_deviation);
+    let mean = outlook.posterior_mean;
+    let deviation = outlook.posterior_deviation;
     let interval = deviation.is_finite().then_some((mean - 2.0 * deviation, mean + 2.0 * deviation));
     Beliefs {
         reward_mean: bandit.half_life.and_then(|_| mean.is_finite().then_some(mean)),
@@ -248,7 +251,8 @@ mod tests {
             let mut world = World::start(spec(Strategy::AbTest(test), vec![]));
             world.conversions(STABLE, 6_400, 1_280);
             world.conversions(CANDIDATE, 6_400, 1_920);
-            let (plan, measures) = (world.look(), world.measures());
+            let plan = world.look();
+            let measures = world.measures();
             let model = world.cluster.state.models.get("digits").unwrap();
             let versions = describe(&world.rollout(), model, &measures, &plan, Vec::new()).versions;
             let ArmDifference { value, lower, upper, lift } = versions[1].difference.unwrap();

@@ -153,7 +153,8 @@ fn guarded(
     for result in &outcome.arms {
         let Some(version) = versions.get(result.arm).copied() else { continue };
         for (guardrail, judgement) in experiment.guardrails.iter().zip(&result.guardrails) {
-            let (guardrail, judgement) = (guardrail.clone(), judgement.clone());
+            let guardrail = guardrail.clone();
+            let judgement = judgement.clone();
             guarded.push(GuardrailResult {
                 guardrail,
                 version,

@@ -220,7 +220,9 @@ pub fn explain_key(
     };
     let mut steps: Vec<RoutingStep> = route_step(model).into_iter().collect();
     for rule in &model.rules {
-        let (index, name, portion) = (rule.index, rule.name.clone(), rule.portion());
+        let index = rule.index;
+        let name = rule.name.clone();
+        let portion = rule.portion();
         if rule.takes(attributes, key) {
             decision.rule = Some(index);
             let bucket = (portion != PartsPerMillion::WHOLE).then(|| rule.bucket(key));
@@ -302,7 +304,9 @@ fn arm_step(
 }
 
 fn rule_taken(rule: &RoutedRule, bucket: Option<Bucket>) -> RoutingStep {
-    let (index, name, portion) = (rule.index, rule.name.clone(), rule.portion());
+    let index = rule.index;
+    let name = rule.name.clone();
+    let portion = rule.portion();
     RoutingStep::RuleTaken { index, name, bucket, portion, version: label(&rule.version) }
 }
 

@@ -85,7 +85,8 @@ impl fmt::Display for RoutingStep {
                 write!(f, "rollout '{rollout}' owned the weights, and everybody takes part")
             }
             Self::Enrolment { rollout, bucket: Some(bucket), enrolment, stable } => {
-                let (bucket, threshold) = (bucket.get(), enrolment.get());
+                let bucket = bucket.get();
+                let threshold = enrolment.get();
                 write!(
                     f,
                     "rollout '{rollout}' enrols {}: bucket {bucket} of {BUCKETS} is ",

@@ -87,15 +87,18 @@ pub(super) fn restore(report: &mut RolloutReport, last: Option<&LastLook>) {
 /// Counts that nodes still have are more complete, because they include the requests after the last look.
 fn restore_counts(version: &mut VersionReport, kept: &Version) {
     if kept.requests > version.requests {
-        (version.requests, version.errors) = (kept.requests, kept.errors);
+        version.requests = kept.requests;
+        version.errors = kept.errors;
         version.latency_p50 = kept.latency_p50_ns.map(Duration::from_nanos);
         version.latency_p99 = kept.latency_p99_ns.map(Duration::from_nanos);
     }
     let counted = version.copies.map_or(0, |copies| copies.compared + copies.errors);
     if kept.copies_compared + kept.copies_errors > counted {
         let copies = version.copies.get_or_insert_default();
-        (copies.compared, copies.agreed) = (kept.copies_compared, kept.copies_agreed);
-        (copies.errors, copies.dropped) = (kept.copies_errors, kept.copies_dropped);
+        copies.compared = kept.copies_compared;
+        copies.agreed = kept.copies_agreed;
+        copies.errors = kept.copies_errors;
+        copies.dropped = kept.copies_dropped;
     }
 }
 
@@ -106,7 +109,8 @@ mod tests {
     use super::*;
 
     fn report(world: &mut World) -> RolloutReport {
-        let (plan, measures) = (world.look(), world.measures());
+        let plan = world.look();
+        let measures = world.measures();
         let model = world.cluster.state.models.get("digits").unwrap();
         describe(&world.rollout(), model, &measures, &plan, Vec::new())
     }

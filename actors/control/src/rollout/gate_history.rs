@@ -66,7 +66,8 @@ impl GateHistory {
 
     /// Adds the numbers of a look, unless a gate has none yet.
     pub(super) fn add(&mut self, looked: &PlannedRollout, unix_us: u64) {
-        let (rollout, plan) = (&looked.rollout, &looked.plan);
+        let rollout = &looked.rollout;
+        let plan = &looked.plan;
         let of_plan = gates_of_plan(&rollout.spec);
         let gates = plan.gates.iter().map(|judged| {
             (
@@ -171,7 +172,8 @@ impl GateHistory {
 
     /// The history of a rollout, by gate and version.
     pub(super) fn of(&self, rollout: &Rollout) -> Vec<GateSeries> {
-        let (of_plan, run) = (gates_of_plan(&rollout.spec), rollout.started_at.get());
+        let of_plan = gates_of_plan(&rollout.spec);
+        let run = rollout.started_at.get();
         let of_run = self.points.iter().filter(|((started_at, ..), _)| *started_at == run);
         let series = of_run.filter_map(|((_, gate, ordinal), points)| {
             let asked = of_plan.get(usize::try_from(*gate).ok()?)?.clone();
@@ -202,8 +204,8 @@ impl GateHistory {
 
     /// The changes since the last call. Merged into the history of that time, they give the present one.
     pub(super) fn take_changed(&mut self) -> Option<GatePoints> {
-        let (points, looks) =
-            (std::mem::take(&mut self.unsaved_points), std::mem::take(&mut self.unsaved_looks));
+        let points = std::mem::take(&mut self.unsaved_points);
+        let looks = std::mem::take(&mut self.unsaved_looks);
         let series = points.into_iter().filter_map(|(key, from)| self.series(key, from)).collect();
         let last_looks = looks.iter().filter_map(|run| self.last_looks.get(run).cloned()).collect();
         Some(GatePoints { series, last_looks }).filter(|changed| *changed != GatePoints::default())
@@ -278,7 +280,9 @@ mod tests {
         let mut world = World::start(canary(vec![max_error_rate(10_000), p99_ratio(1.2)]));
         world.requests(STABLE, 9_000, 0, Duration::from_millis(1));
         world.requests(CANDIDATE, 1_000, 100, Duration::from_millis(1));
-        let (rollout, measures, plan) = (world.rollout(), world.measures(), world.look());
+        let rollout = world.rollout();
+        let measures = world.measures();
+        let plan = world.look();
         let mut history = GateHistory::default();
         let looked = PlannedRollout { rollout: rollout.clone(), measures, plan };
         history.add(&looked, 7 * SECOND);

@@ -30,7 +30,8 @@ impl GateHistoryFile {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
             read => read,
         };
-        let (whole, changes) = (GatePoints::decode(&*read(WHOLE)?)?, read(CHANGES)?);
+        let whole = GatePoints::decode(&*read(WHOLE)?)?;
+        let changes = read(CHANGES)?;
         let mut rest = &changes[..];
         let changes = std::iter::from_fn(|| GatePoints::decode_length_delimited(&mut rest).ok());
         Ok([whole].into_iter().chain(changes).collect())
@@ -42,7 +43,8 @@ impl GateHistoryFile {
         changes: &GatePoints,
         whole: impl FnOnce() -> GatePoints,
     ) -> io::Result<()> {
-        let (changes, path) = (changes.encode_length_delimited_to_vec(), self.folder.join(CHANGES));
+        let changes = changes.encode_length_delimited_to_vec();
+        let path = self.folder.join(CHANGES);
         // After a failure, the next call writes everything.
         self.room = match std::mem::take(&mut self.room).checked_sub(changes.len()) {
             Some(left) => {

@@ -39,7 +39,8 @@ pub struct GateHistoryStore {
 
 impl GateHistoryStore {
     pub(super) fn open(cluster: &ClusterNode) -> Self {
-        let (file, mut history) = (GateHistoryFile::new(cluster.data_dir()), GateHistory::default());
+        let file = GateHistoryFile::new(cluster.data_dir());
+        let mut history = GateHistory::default();
         match file.read() {
             Ok(parts) => parts.into_iter().for_each(|part| history.merge(part)),
             Err(error) => {
@@ -47,7 +48,8 @@ impl GateHistoryStore {
             }
         }
         history.take_changed();
-        let (consensus, peers) = (cluster.consensus.clone(), cluster.peers.clone());
+        let consensus = cluster.consensus.clone();
+        let peers = cluster.peers.clone();
         Self {
             consensus,
             peers,

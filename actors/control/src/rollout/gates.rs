@@ -103,7 +103,8 @@ pub fn judge(
         for version in &tried {
             let key = (place, *version);
             let context = GateInput { rollout, stage, measures, version: *version };
-            let (effect, uses_lookback) = (context.effect(gate), context.uses_lookback(&gate.test));
+            let effect = context.effect(gate);
+            let uses_lookback = context.uses_lookback(&gate.test);
             let whole = context.judge(gate);
             let lately = if has_window(&gate.test) { lately.get(&gate.window) } else { None };
             let (judgement, span) = match lately {
@@ -121,7 +122,8 @@ pub fn judge(
             let before = streaks.get(&key).copied().unwrap_or_default();
             let (_, settled) = hysteresis(&gate.test).after(before, &judgement.verdict);
             let reason = rollout.verdict_of(gate).and_then(|(_, verdict)| verdict.reason);
-            let (quality, gate) = (context.quality_progress(gate), gate.clone());
+            let quality = context.quality_progress(gate);
+            let gate = gate.clone();
             judged.push(GateResult {
                 sees_only_successes: matches!(gate.test, GateTest::RewardDifference { .. })
                     && measures.only_successes([rollout.stable(), *version]).is_some(),

@@ -194,7 +194,8 @@ impl RolloutMetrics {
             let weight = weights.get(&version).copied().unwrap_or(0);
             self.weight.with_label_values(&labels).set(f64::from(weight) / 1e6);
         }
-        let (model, name) = (shown.model.as_str(), rollout.name.as_str());
+        let model = shown.model.as_str();
+        let name = rollout.name.as_str();
         let phase = match rollout.phase {
             RolloutPhase::Paused { .. } => "paused",
             RolloutPhase::Held { .. } => "held",

@@ -56,7 +56,8 @@ pub fn with_missing_by_unit(
 
 /// The rewards of so many decisions that got none.
 fn lacking(count: i64, missing: MissingReward) -> RewardTotals {
-    let (count, value) = (count.max(0), i128::from(fixed(missing.value).units()));
+    let count = count.max(0);
+    let value = i128::from(fixed(missing.value).units());
     let times = |value: i128| i128::from(count).saturating_mul(value);
     RewardTotals { count, sum: times(value), sum_of_squares: times(value * value) }
 }
@@ -135,7 +136,8 @@ mod tests {
         let test = Experiment { metric, max_duration: Millis::from_secs(86_400), ..experiment(&weights) };
         let mut world = World::start(spec(Strategy::AbTest(test), vec![]));
         let Strategy::AbTest(test) = world.rollout().spec.strategy.clone() else { unreachable!() };
-        let (mut random, mut kept) = (StdRng::seed_from_u64(seed), RunningPValues::default());
+        let mut random = StdRng::seed_from_u64(seed);
+        let mut kept = RunningPValues::default();
         let user = |_| {
             let arm = usize::from(random.random_range(0..1_000_000) >= weights[0]);
             (arm, random.random::<u8>(), rates[arm] * random.random_range(0.0..2.0))

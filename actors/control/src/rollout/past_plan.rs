@@ -35,7 +35,8 @@ pub(super) async fn past_plan(
     name: &RolloutName,
     at: LogIndex,
 ) -> io::Result<Option<RolloutSpec>> {
-    let (mut end, mut entries) = (at.get(), ENTRIES_FIRST);
+    let mut end = at.get();
+    let mut entries = ENTRIES_FIRST;
     while end > 0 {
         let start = end.saturating_sub(entries);
         match newest_plan(history, name, start, end).await? {
@@ -46,7 +47,8 @@ pub(super) async fn past_plan(
             }
             Newest::Nothing => {}
         }
-        (end, entries) = (start, entries.saturating_mul(TIMES_LONGER));
+        end = start;
+        entries = entries.saturating_mul(TIMES_LONGER);
     }
     Ok(None)
 }
@@ -65,19 +67,22 @@ async fn newest_plan(
     start: u64,
     end: u64,
 ) -> io::Result<Newest> {
-    let (mut from, mut newest) = (start, Newest::Nothing);
+    let mut from = start;
+    let mut newest = Newest::Nothing;
     while from < end {
         let HistoryPage { records, lost } = match history.page(LogIndex::new(from)).await {
             Err(HistoryError::Incomplete(gap)) if gap.indexes.start >= end => break,
             Err(HistoryError::Incomplete(gap)) => {
-                (from, newest) = (gap.indexes.end, Newest::Gap(gap));
+                from = gap.indexes.end;
+                newest = Newest::Gap(gap);
                 continue;
             }
             page => page?,
         };
         let mut after = 0;
         if let Some(gap) = lost.within(&(start..end)).iter().next_back() {
-            (after, newest) = (gap.indexes.start, Newest::Gap(gap.clone()));
+            after = gap.indexes.start;
+            newest = Newest::Gap(gap.clone());
         }
         let Some(last) = records.last().map(|record| record.log_index.get()) else { break };
         for record in records.into_iter().filter(|record| (after..end).contains(&record.log_index.get())) {

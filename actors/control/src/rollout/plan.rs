@@ -131,7 +131,8 @@ impl PlanMemory {
     /// Returns the parts that still count. Streaks end with their stage, the lookback with the run. The
     /// p-values of arms end when a command changes the rollout, because it may have dropped their rewards.
     fn still_valid(&self, rollout: &Rollout) -> Self {
-        let (run, stage) = (rollout.started_at, rollout.stage);
+        let run = rollout.started_at;
+        let stage = rollout.stage;
         let same_run = self.of.is_some_and(|(of, _)| of == run);
         let same_stage = self.of == Some((run, stage));
         let p_values = match (same_run, self.revision == rollout.revision) {
@@ -306,7 +307,10 @@ impl PlanInput<'_> {
     fn step(&self, why: String, mut evidence: Vec<Measure>) -> StepHeader {
         evidence.truncate(EVIDENCE_MAX);
         if self.feature_level < SECOND_FORM_SINCE {
-            evidence.iter_mut().for_each(|measure| (measure.threshold, measure.alpha) = (None, None));
+            evidence.iter_mut().for_each(|measure| {
+                measure.threshold = None;
+                measure.alpha = None;
+            });
         }
         StepHeader {
             name: self.rollout.name.clone(),

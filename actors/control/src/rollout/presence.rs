@@ -192,7 +192,8 @@ mod tests {
         let input = Scene::new();
         for (case, says, live, expected) in cases {
             let live: BTreeSet<NodeId> = input.nodes.into_iter().take(live).collect();
-            let (view, began) = (input.view(says), Instant::now());
+            let view = input.view(says);
+            let began = Instant::now();
             let mut presence = MissingVersions::default();
             for millis in [0, 1_000, 2_999] {
                 let at = began + Duration::from_millis(millis);
@@ -211,7 +212,8 @@ mod tests {
         let live: BTreeSet<NodeId> = input.nodes.into_iter().collect();
         let without = input.view([Some(&[STABLE]), Some(&[STABLE])]);
         let with = input.view([Some(&[STABLE]), Some(&[STABLE, CANDIDATE])]);
-        let (mut presence, began) = (MissingVersions::default(), Instant::now());
+        let mut presence = MissingVersions::default();
+        let began = Instant::now();
         let seconds = |seconds| began + Duration::from_secs(seconds);
         presence.update(&input.state, &without, &live, seconds(0));
         presence.update(&input.state, &with, &live, seconds(2));
@@ -229,7 +231,8 @@ mod tests {
         let rows = [("it lives", 2, Duration::from_millis(GATE_WINDOW.0)), ("it is dead", 1, GONE_AFTER)];
         for (case, live, expected) in rows {
             let live: BTreeSet<NodeId> = input.nodes.into_iter().take(live).collect();
-            let (mut presence, began) = (MissingVersions::default(), Instant::now());
+            let mut presence = MissingVersions::default();
+            let began = Instant::now();
             presence.update(&input.state, &view, &live, began);
             let before = began + expected - Duration::from_millis(1);
             assert!(!input.is_gone(&presence, CANDIDATE, before), "{case}");
@@ -251,7 +254,8 @@ mod tests {
             ..loading(model)
         };
         let failed = tries.with(input.nodes[0], failed, 0).unwrap();
-        let (mut presence, began) = (MissingVersions::default(), Instant::now());
+        let mut presence = MissingVersions::default();
+        let began = Instant::now();
         for (second, view) in [(0, &tries), (1, &failed), (3, &failed)] {
             presence.update(&input.state, view, &live, began + Duration::from_secs(second));
         }

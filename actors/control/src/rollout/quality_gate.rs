@@ -282,8 +282,8 @@ mod tests {
     }
 
     fn outcome(metric: GateMetric, response: &QualityResponse) -> Result<QualityOutcome, QualityProgress> {
-        let (test, alpha) =
-            (GateTest::Quality { metric, margin: Micro(10_000) }, PartsPerMillion::new(50_000).unwrap());
+        let test = GateTest::Quality { metric, margin: Micro(10_000) };
+        let alpha = PartsPerMillion::new(50_000).unwrap();
         conclude(0, &Gate { test, min_samples: 1_000, alpha, window: GATE_WINDOW }, response)
             .map(|it| it.outcome)
     }
@@ -337,8 +337,10 @@ mod tests {
         assert!(of(GateMetric::Ndcg, 1_000, |_| ()).unwrap_err().contains("older release"));
         assert!(of(GateMetric::Ndcg, 1_000, |it| it.units = Some(19)).unwrap_err().contains("only 19 users"));
         assert_eq!(of(GateMetric::Ndcg, 1_000, |it| it.units = Some(20)), Ok(QualityOutcome::Passed));
-        let unusable =
-            |counts: &mut ComparisonCounts| (counts.unusable_labels, counts.usable_labels) = (20, 19);
+        let unusable = |counts: &mut ComparisonCounts| {
+            counts.unusable_labels = 20;
+            counts.usable_labels = 19;
+        };
         assert_eq!(
             of(GateMetric::Auc, 19, unusable).unwrap_err(),
             "20 labels cannot be used: set `missing: 0`"

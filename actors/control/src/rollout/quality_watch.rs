@@ -31,7 +31,8 @@ pub(super) async fn run(controller: Arc<RolloutController>, compare: CompareQual
     let mut due: BTreeMap<LogIndex, Instant> = BTreeMap::new();
     loop {
         tokio::time::sleep(POLL_EVERY).await;
-        let (state, leads) = (controller.consensus.applied().state, controller.consensus.status().is_leader);
+        let state = controller.consensus.applied().state;
+        let leads = controller.consensus.status().is_leader;
         let waiting = state.rollouts.active().filter(|rollout| leads && !undecided(rollout).is_empty());
         let waiting: BTreeMap<LogIndex, &Arc<Rollout>> =
             waiting.map(|rollout| (rollout.started_at, rollout)).collect();
@@ -76,11 +77,13 @@ async fn measure(
                 if level < VERDICT_REASONS_SINCE {
                     verdict.reason = None;
                 }
-                let (name, run) = (rollout.name.clone(), rollout.started_at);
+                let name = rollout.name.clone();
+                let run = rollout.started_at;
                 controller.propose(RolloutCommand::RecordVerdict { name, run, verdict }).await;
             }
             Err(so_far) => {
-                let (known, now) = (controller.quality.lock(), controller.consensus.log_time_now());
+                let known = controller.quality.lock();
+                let now = controller.consensus.log_time_now();
                 let before = known.get(&rollout.started_at).and_then(|gates| gates.get(&index));
                 progress.insert(index, so_far.after(before, now));
             }

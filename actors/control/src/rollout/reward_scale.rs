@@ -27,7 +27,8 @@ pub fn initial_prior(reward: &Reward, pooled: &Moments) -> InitialPrior {
     match reward.kind {
         RewardKind::Conversion => InitialPrior::CONVERSIONS,
         RewardKind::Bounded { floor, ceiling } => {
-            let (floor, ceiling) = (floor.0 as f64 / 1e6, ceiling.0 as f64 / 1e6);
+            let floor = floor.0 as f64 / 1e6;
+            let ceiling = ceiling.0 as f64 / 1e6;
             if reward.higher_is_better {
                 InitialPrior::within(floor, ceiling)
             } else {
@@ -67,7 +68,9 @@ pub fn unoriented(reward: &Reward, mean: f64) -> f64 {
 
 /// Conversions become 1 - x, all other rewards -x.
 fn turned_moments(reward: &Reward, moments: &Moments) -> Result<Moments, BanditError> {
-    let (count, sum, squares) = (moments.count(), moments.sum_units(), moments.squares_units());
+    let count = moments.count();
+    let sum = moments.sum_units();
+    let squares = moments.squares_units();
     if reward.kind != RewardKind::Conversion {
         return Ok(Moments::from_parts(count, -sum, squares)?);
     }

@@ -240,13 +240,15 @@ mod tests {
     fn taken_back_after(trouble: Trouble) -> Duration {
         const GOOD: Duration = Duration::from_secs(600);
         let mut world = canary();
-        let (mut rounds, mut presence) = (Rounds::default(), MissingVersions::default());
+        let mut rounds = Rounds::default();
+        let mut presence = MissingVersions::default();
         let live: BTreeSet<NodeId> =
             world.cluster.state.members.iter().map(|member| member.node_id).collect();
         let everything = readiness(&world, &[STABLE, CANDIDATE], &[]);
         let without = readiness(&world, &[STABLE], &[]);
         let on_its_way = readiness(&world, &[STABLE], &[CANDIDATE]);
-        let (began, mut passed) = (Instant::now(), Duration::ZERO);
+        let began = Instant::now();
+        let mut passed = Duration::ZERO;
         while !world.rollout().is_over() {
             passed += SECOND;
             assert!(passed < GOOD * 2, "it is never taken back");
@@ -260,7 +262,8 @@ mod tests {
                 Trouble::NoNodeHasIt => loaded = &without,
                 Trouble::OnlyLoading => loaded = &on_its_way,
             }
-            let (state, at) = (world.cluster.state.clone(), began + passed);
+            let state = world.cluster.state.clone();
+            let at = began + passed;
             presence.update(&state, loaded, &live, at);
             let view = RoundInput {
                 quality: &std::collections::BTreeMap::new(),

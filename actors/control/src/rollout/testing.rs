@@ -168,7 +168,8 @@ impl World {
         let mut sums = Vec::new();
         for cluster in 0..64_u64 {
             let of = |all: u64| (all * (cluster + 1) / 64 - all * cluster / 64) as i64;
-            let (count, successes) = (of(count), of(successes));
+            let count = of(count);
+            let successes = of(successes);
             // Units differ by about one standard deviation, as many up as down.
             let rate = successes as f64 / count.max(1) as f64;
             let spread = (count as f64 * rate * (1.0 - rate)).sqrt().round() as i64;
@@ -272,7 +273,8 @@ impl World {
 }
 
 pub(crate) fn zeroes_and_ones(count: i64, successes: i64) -> RewardTotals {
-    let (successes, one) = (i128::from(successes), 1 << 24);
+    let successes = i128::from(successes);
+    let one = 1 << 24;
     RewardTotals { count, sum: successes * one, sum_of_squares: successes * one * one }
 }
 

@@ -143,7 +143,8 @@ impl<'a> ClusterUsage<'a> {
         if spare > 0.0 {
             return 1.0;
         }
-        let (mut answered, mut rejected) = (0.0, 0.0);
+        let mut answered = 0.0;
+        let mut rejected = 0.0;
         for version in self.versions.values() {
             answered += version.answered as f64;
             if version.busy_correction() >= version.correction() {
@@ -237,7 +238,8 @@ pub(super) mod tests {
     fn work_that_has_moved_to_a_new_node_counts_once() {
         let (state, id) = state_with(0);
         // The work is 0.68 nodes. A second node took half of it 30 seconds ago.
-        let (old, mut new) = (report(id, 0.51, 0.0, 100, 0), report(id, 0.34, 0.0, 100, 0));
+        let old = report(id, 0.51, 0.0, 100, 0);
+        let mut new = report(id, 0.34, 0.0, 100, 0);
         new.load.as_mut().unwrap().over_ms = 30_000;
         assert_eq!(wanted(&state, &[old, new]), 1);
     }

@@ -105,7 +105,8 @@ impl Scenario {
         let mut nodes = vec![Node::new(); VOTERS];
         // The ticks at which the ordered nodes begin to serve.
         let mut starting: Vec<usize> = Vec::new();
-        let (mut scale, mut sizes) = (None, Vec::new());
+        let mut scale = None;
+        let mut sizes = Vec::new();
         let election = random.random_range(1..SPIKE_ENDS + 5 * MINUTE);
         for tick in 0..END {
             now += TICK;

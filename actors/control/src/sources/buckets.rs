@@ -73,7 +73,8 @@ pub(super) async fn copy_graph(
     buckets: &dyn Buckets,
     folder: &Path,
 ) -> Result<PathBuf, SourceError> {
-    let (listing, model) = (list(address, buckets).await?, local_path(address, folder)?);
+    let listing = list(address, buckets).await?;
+    let model = local_path(address, folder)?;
     let file = single_file(&listing).ok_or_else(|| changed(&address))?;
     copy_file(address, file.size_bytes, buckets, &model).await?;
     let is_same = tag_of(&list(address, buckets).await?) == resolved.pin;

@@ -52,7 +52,8 @@ impl DownloadFile {
 fn require_room(folder: &Path, bytes: u64) -> Result<(), SourceError> {
     let room = check_space(folder, bytes).map_err(|error| not_written(folder, &error))?;
     room.map_err(|full| {
-        let (free, needed) = (full.free_bytes >> 20, full.needed_bytes >> 20);
+        let free = full.free_bytes >> 20;
+        let needed = full.needed_bytes >> 20;
         SourceError::NotWritten(format!(
             "the disk of {} has no room for the model: {free} MiB are free and {needed} MiB are needed; TMPDIR names another folder for it",
             folder.display()

@@ -92,7 +92,9 @@ impl Repository {
         let mut identity =
             vec![server.base.to_string(), self.owner.clone(), self.name.clone(), path.to_owned()];
         // A repository changes more often than a file or folder in it.
-        let (mut hash, mut digest, mut neighbours) = (sha.clone(), None, Vec::new());
+        let mut hash = sha.clone();
+        let mut digest = None;
+        let mut neighbours = Vec::new();
         if !path.is_empty() {
             let parent = path.rsplit_once('/').map_or("", |(parent, _)| parent);
             let entries = self.tree(server, &sha, parent).await?;

@@ -62,7 +62,8 @@ impl RegisteredModel {
     }
 
     pub(super) async fn resolve(&self, servers: &Servers) -> Result<ResolvedSource, SourceError> {
-        let (registry, name) = (&servers.registry, ("name", self.name.as_str()));
+        let registry = &servers.registry;
+        let name = ("name", self.name.as_str());
         let url = match &self.version {
             Version::Alias(alias) => registry.url(ALIAS, &[name, ("alias", alias.as_str())]),
             Version::Number(number) => registry.url(VERSION, &[name, ("version", number.as_str())]),

@@ -131,7 +131,8 @@ pub(super) async fn copy(
 /// Returns the server that has these artifacts, and their path on it. Another host does not get the credentials of
 /// the tracking server.
 fn artifact_server(tracking: &SourceServer, location: &str) -> Option<(SourceServer, String)> {
-    let (url, mut server) = (Url::parse(location).ok()?, tracking.clone());
+    let url = Url::parse(location).ok()?;
+    let mut server = tracking.clone();
     let root = if url.scheme() == "mlflow-artifacts" {
         if let Some(host) = url.host_str().filter(|host| !host.is_empty()) {
             server.base.set_host(Some(host)).ok()?;
@@ -156,7 +157,8 @@ async fn copy_served(server: &SourceServer, root: &str, folder: &Path) -> Result
         server.url(ARTIFACTS.split('/').chain(path.split('/')).filter(|part| !part.is_empty()), parameters)
     };
     let root_name = root.rsplit('/').next().unwrap_or_default();
-    let (mut folders, mut entries) = (vec![String::new()], 0);
+    let mut folders = vec![String::new()];
+    let mut entries = 0;
     while let Some(inner) = folders.pop() {
         let path = format!("{root}/{inner}");
         let listing = url("", &[("path", path.trim_end_matches('/'))]);

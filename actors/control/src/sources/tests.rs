@@ -31,7 +31,8 @@ impl Replay {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let asked = Arc::new(Mutex::new(Vec::new()));
-        let (heads, answers) = (Arc::clone(&asked), Arc::new(answers));
+        let heads = Arc::clone(&asked);
+        let answers = Arc::new(answers);
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 tokio::spawn(answer(stream, Arc::clone(&answers), Arc::clone(&heads)));
@@ -48,7 +49,8 @@ impl Replay {
 }
 
 async fn answer(mut stream: TcpStream, answers: Arc<Answers>, heads: Arc<Mutex<Vec<String>>>) {
-    let (mut head, mut buffer) = (String::new(), [0; 4_096]);
+    let mut head = String::new();
+    let mut buffer = [0; 4_096];
     while !head.contains("\r\n\r\n") {
         match stream.read(&mut buffer).await {
             Ok(read) if read > 0 => head.push_str(std::str::from_utf8(&buffer[..read]).unwrap()),
@@ -183,7 +185,8 @@ async fn a_token_is_shown_to_its_server_and_not_where_that_leads() {
     let file = ("200 OK\r\netag: \"7\"".to_owned(), b"{}".to_vec());
     let store = Replay::start([("/stored".to_owned(), file)].into()).await;
     let revision = json!({ "sha": "0123456789", "siblings": [{ "rfilename": "config.json" }] });
-    let (status, leads) = ("200 OK".to_owned(), format!("302 Found\r\nlocation: {}/stored", store.url));
+    let status = "200 OK".to_owned();
+    let leads = format!("302 Found\r\nlocation: {}/stored", store.url);
     let answers = [
         ("/api/models/a/b/revision/main".to_owned(), (status.clone(), revision.to_string().into())),
         ("/api/models/a/b/revision/0123456789".to_owned(), (status, revision.to_string().into())),
@@ -204,12 +207,11 @@ async fn a_token_is_shown_to_its_server_and_not_where_that_leads() {
 #[tokio::test]
 async fn a_file_of_a_web_server_is_fetched_as_it_was_found_or_not_at_all() {
     let file = |tag: &str| (format!("200 OK\r\netag: \"{tag}\""), b"a model".to_vec());
-    let (one, other) = (
-        Replay::start([("/churn.onnx".to_owned(), file("1"))].into()).await,
-        Replay::start([("/churn.onnx".to_owned(), file("2"))].into()).await,
-    );
+    let one = Replay::start([("/churn.onnx".to_owned(), file("1"))].into()).await;
+    let other = Replay::start([("/churn.onnx".to_owned(), file("2"))].into()).await;
     let at = |server: &Replay| ModelSource::parse(&format!("{}/churn.onnx", server.url)).unwrap();
-    let (config, folder) = (one.config(&[]), tempfile::tempdir().unwrap());
+    let config = one.config(&[]);
+    let folder = tempfile::tempdir().unwrap();
     let resolved = at(&one).resolve(&config).await.unwrap();
     assert_eq!(resolved, at(&one).resolve(&config).await.unwrap());
     assert_ne!(resolved.default_label, at(&other).resolve(&config).await.unwrap().default_label);
@@ -236,8 +238,10 @@ async fn a_file_is_found_in_a_pull_request_and_on_the_second_page_of_its_folder(
 
 #[tokio::test]
 async fn the_registry_and_the_workspace_of_mlflow_are_part_of_the_identity() {
-    let (tracking, registry) = (Replay::start(recorded(MLFLOW)).await, Replay::start(recorded(MLFLOW)).await);
-    let (source, mut fingerprints) = (ModelSource::parse("mlflow:churn@champion").unwrap(), BTreeSet::new());
+    let tracking = Replay::start(recorded(MLFLOW)).await;
+    let registry = Replay::start(recorded(MLFLOW)).await;
+    let source = ModelSource::parse("mlflow:churn@champion").unwrap();
+    let mut fingerprints = BTreeSet::new();
     for more in
         [("HF_TOKEN", "\u{7}"), ("MLFLOW_WORKSPACE", "team"), ("MLFLOW_REGISTRY_URI", registry.url.as_str())]
     {
@@ -250,7 +254,9 @@ async fn the_registry_and_the_workspace_of_mlflow_are_part_of_the_identity() {
 
 #[tokio::test]
 async fn a_wrong_or_unsupported_variable_is_named_without_its_value() {
-    let (server, mlflow, hub) = (Replay::start(Answers::new()).await, "mlflow:a@b", "hf:a/b");
+    let server = Replay::start(Answers::new()).await;
+    let mlflow = "mlflow:a@b";
+    let hub = "hf:a/b";
     for (source, name, value, expected) in [
         (mlflow, "MLFLOW_TRACKING_URI", " ", "set MLFLOW_TRACKING_URI to the address of the server"),
         (

@@ -55,7 +55,8 @@ impl WebFile {
         config: &SourceConfig,
         folder: &Path,
     ) -> Result<PathBuf, SourceError> {
-        let (server, model) = (self.server(config), folder.join(self.name()));
+        let server = self.server(config);
+        let model = folder.join(self.name());
         let (_, tag) = server.download(&server.base, &model).await?;
         if tag.as_ref() == Some(&resolved.pin) { Ok(model) } else { Err(changed(self)) }
     }
@@ -66,7 +67,8 @@ impl WebFile {
         config: &SourceConfig,
         folder: &Path,
     ) -> Result<PathBuf, SourceError> {
-        let (server, model) = (self.server(config), folder.join(self.name()));
+        let server = self.server(config);
+        let model = folder.join(self.name());
         if !model.is_file() {
             self.fetch_graph(resolved, config, folder).await?;
         }

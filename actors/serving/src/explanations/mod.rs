@@ -196,10 +196,8 @@ mod tests {
 
     #[test]
     fn only_a_model_with_factors_has_a_meaning_for_the_parameter() {
-        let (declared, other) = (
-            VersionId { model_id: 1, ordinal: Ordinal::new(1) },
-            VersionId { model_id: 2, ordinal: Ordinal::new(1) },
-        );
+        let declared = VersionId { model_id: 1, ordinal: Ordinal::new(1) };
+        let other = VersionId { model_id: 2, ordinal: Ordinal::new(1) };
         let explaining = Explaining::default();
         explaining.set_rules(HashMap::from([(declared, Err("it has no background yet".to_owned()))]));
         let begun = |version, choice: ParameterChoice| {

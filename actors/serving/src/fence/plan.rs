@@ -99,7 +99,8 @@ pub fn plan(input: &FenceInput<'_>, seen: &mut FirstSeen) -> FenceSteps {
 }
 
 fn look(input: &FenceInput<'_>, due: Due<'_>, steps: &mut FenceSteps) {
-    let (mut witnesses, mut waits_for) = (Witnesses::default(), Vec::new());
+    let mut witnesses = Witnesses::default();
+    let mut waits_for = Vec::new();
     let mut again_at = |at: Instant| {
         steps.recheck_at = Some(steps.recheck_at.map_or(at, |known| known.min(at)));
     };

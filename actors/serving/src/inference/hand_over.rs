@@ -107,7 +107,8 @@ mod tests {
     #[test]
     fn a_stopping_node_waits_only_while_another_node_can_take_its_version() {
         let mut cluster = TestState::default();
-        let (this, other) = (cluster.join(), cluster.join());
+        let this = cluster.join();
+        let other = cluster.join();
         let ordinal = cluster.register("digits");
         let model = cluster.state.models.get("digits").unwrap();
         let id = VersionId { model_id: model.id, ordinal };

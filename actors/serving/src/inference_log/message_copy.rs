@@ -176,7 +176,8 @@ impl MessageCopy {
             parameters,
             contents,
         };
-        let (outputs, parameters) = (inputs.into_iter().map(output).collect(), self.parameters);
+        let outputs = inputs.into_iter().map(output).collect();
+        let parameters = self.parameters;
         ModelInferResponse { outputs, raw_output_contents, parameters, ..ModelInferResponse::default() }
     }
 }
@@ -255,7 +256,8 @@ fn shared_layout<'a>(
         return None;
     }
     let column = |(name, datatype, shape, ..): TensorRef<'_>| {
-        let (data_type, elements) = (DataType::from_name(datatype)?, element_count(shape)?);
+        let data_type = DataType::from_name(datatype)?;
+        let elements = element_count(shape)?;
         let column = Column { name: name.to_owned(), data_type, shape: shape.to_vec(), elements };
         (data_type.name() == datatype).then_some(column)
     };

@@ -111,10 +111,14 @@ impl Task<'_> {
             self.wanted.iter().all(|wanted| wanted.row_bytes().is_some()) && self.known_bytes() <= PART_BYTES
         };
         let mut part_rows = if all.len() <= FIRST_ROWS || is_small() { all.len() } else { FIRST_ROWS };
-        let (mut rows, mut text_bytes, mut least_bytes) = (Vec::with_capacity(all.len()), 0, 0);
+        let mut rows = Vec::with_capacity(all.len());
+        let mut text_bytes = 0;
+        let mut least_bytes = 0;
         while rows.len() < all.len() {
             let ids = &all[rows.len()..all.len().min(rows.len() + part_rows)];
-            let (deadline, is_of_stream, core) = (fetching.deadline, fetching.is_of_stream, core::current());
+            let deadline = fetching.deadline;
+            let is_of_stream = fetching.is_of_stream;
+            let core = core::current();
             let query = StoreQuery {
                 ids,
                 are_json: &self.are_json,
@@ -126,7 +130,8 @@ impl Task<'_> {
             let part = store.fetch(query).await;
             let (of_text, at_least) = self.sizes(&part);
             fetching.permit.lock().grow(of_text as u64)?;
-            (text_bytes, least_bytes) = (text_bytes + of_text, least_bytes + at_least);
+            text_bytes += of_text;
+            least_bytes += at_least;
             if least_bytes > ADDED_BYTES_MAX {
                 return Err(too_large(self.lookup));
             }
@@ -146,7 +151,8 @@ impl Task<'_> {
 
     /// The bytes of the wanted values as they are stored, and the least that they will take in tensors.
     fn sizes(&self, rows: &[StoredRow]) -> (usize, usize) {
-        let (mut of_text, mut at_least) = (0, 0);
+        let mut of_text = 0;
+        let mut at_least = 0;
         for wanted in &self.wanted {
             let bytes = |row: &StoredRow| match row {
                 StoredRow::Found(values) => Some(values.get(wanted.place)?.as_ref()?.text.len()),

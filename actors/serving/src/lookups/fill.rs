@@ -301,7 +301,8 @@ impl<'a> Filling<'a> {
         let lookup = task.lookup;
         let BoundInput { name, default, defaults_to_gap, max_age, .. } = wanted.binding;
         let mut column = InputBuilder::new(wanted.data_type, wanted.shape);
-        let (mut defaulted, mut has_failed) = (Vec::new(), false);
+        let mut defaulted = Vec::new();
+        let mut has_failed = false;
         for (number, row) in rows.iter().enumerate() {
             if let Some((Some(raw), width)) =
                 wanted.sent.as_ref().map(|sent| (&sent.rows[number], sent.width))
@@ -376,7 +377,8 @@ impl<'a> Filling<'a> {
         is_outage: bool,
         error: impl FnOnce() -> InferError,
     ) -> Result<(), InferError> {
-        let (name, Routed { model, version, .. }) = (&wanted.binding.name, self.routed);
+        let name = &wanted.binding.name;
+        let Routed { model, version, .. } = self.routed;
         let stable = self.routed.rollout().map(|rollout| &rollout.stable);
         let is_of_stable = stable.is_none_or(|stable| takes(&model.schema, &stable.version, name));
         self.stable_lacks_input |= is_of_stable;
@@ -425,7 +427,8 @@ fn wanted<'a>(
     request: &ModelInferRequest,
     sent: &HashSet<&str>,
 ) -> Result<Vec<Wanted<'a>>, InferError> {
-    let (schema, version) = (&routed.model.schema, &routed.version.version);
+    let schema = &routed.model.schema;
+    let version = &routed.version.version;
     let mut wanted = Vec::with_capacity(lookup.inputs.len());
     for (place, binding) in lookup.inputs.iter().enumerate() {
         let name = binding.name.as_str();

@@ -46,7 +46,8 @@ pub(super) fn no_value(
     expected: &str,
     waits: bool,
 ) -> InferError {
-    let (input, field) = (&wanted.binding.name, &lookup.fields[wanted.place]);
+    let input = &wanted.binding.name;
+    let field = &lookup.fields[wanted.place];
     let why = match gap {
         Gap::NoRow(why) => (*why).to_owned(),
         Gap::NoField => format!("the field '{field}' has no value"),

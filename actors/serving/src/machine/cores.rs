@@ -44,7 +44,8 @@ fn quota_v1(group: &Path) -> Option<f64> {
 
 /// A group without a limit has the quota `max` or `-1`.
 fn in_cores(quota: &str, period: &str) -> Option<f64> {
-    let (quota, period): (f64, f64) = (quota.trim().parse().ok()?, period.trim().parse().ok()?);
+    let quota: f64 = quota.trim().parse().ok()?;
+    let period: f64 = period.trim().parse().ok()?;
     (quota > 0.0 && period > 0.0).then(|| quota / period)
 }
 

@@ -91,7 +91,8 @@ impl Meter {
         let now = Instant::now();
         let cpu = self.processes.time_since_last_call();
         let was_loading = is_loading || self.is_loading || versions.len() > self.versions;
-        (self.is_loading, self.versions) = (is_loading, versions.len());
+        self.is_loading = is_loading;
+        self.versions = versions.len();
         let earlier = std::mem::take(&mut self.counters);
         let mut changes = Vec::new();
         for (id, version) in versions {
@@ -106,7 +107,8 @@ impl Meter {
                 self.counters.insert(*id, before);
                 continue;
             }
-            let (run_time, queue_time) = (version.run_time(), Duration::from_micros(version.queued().1));
+            let run_time = version.run_time();
+            let queue_time = Duration::from_micros(version.queued().1);
             self.counters.insert(*id, Counters { runs, run_time, queue_time });
             let times =
                 (run_time.saturating_sub(before.run_time), queue_time.saturating_sub(before.queue_time));
@@ -115,7 +117,8 @@ impl Meter {
         let length = self.read_at.replace(now).map(|at| now - at).filter(|length| !length.is_zero())?;
         let cores = usable_cores();
         let share = |seconds: f64| (seconds / (length.as_secs_f64() * cores)).min(1.0);
-        let (cpu, cpu_with_batch) = (share(cpu.serving), share(cpu.total));
+        let cpu_with_batch = share(cpu.total);
+        let cpu = share(cpu.serving);
         let mut interval = Interval { length, cpu, cpu_with_batch, was_loading, ..Interval::default() };
         for (id, version, (run_time, queue_time)) in changes {
             let used = InstanceUse {
@@ -145,7 +148,8 @@ impl Window {
                 interval.cpu = interval.cpu.min(self.cpu_before_loading);
             }
         } else {
-            (self.cpu_before_loading, self.loading_for) = (interval.cpu, Duration::ZERO);
+            self.cpu_before_loading = interval.cpu;
+            self.loading_for = Duration::ZERO;
         }
         self.intervals.push_back(interval);
         while self.intervals.front().is_some_and(|oldest| self.length() >= LOAD_WINDOW + oldest.length) {
@@ -196,7 +200,8 @@ mod tests {
     fn after(window: &mut Window, count: usize, cpu: f64, busy: f64, was_loading: bool) -> Vec<u32> {
         let id = VersionId { model_id: 1, ordinal: Ordinal::new(1) };
         for _ in 0..count {
-            let (length, busy) = (Duration::from_secs(2), Vec::from_iter((busy > 0.0).then_some((id, busy))));
+            let length = Duration::from_secs(2);
+            let busy = Vec::from_iter((busy > 0.0).then_some((id, busy)));
             window.add(Interval {
                 length,
                 cpu,

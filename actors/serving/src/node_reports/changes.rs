@@ -24,7 +24,8 @@ pub(super) struct Delivered {
 /// Writes the counts into a report, without those that were `delivered`. Returns what the leader has once it
 /// confirms this report.
 pub(super) fn write(report: &mut NodeReport, ledgers: Ledgers, delivered: Option<Delivered>) -> Delivered {
-    let (sequence, windows) = (report.sequence, report.windows.clone());
+    let sequence = report.sequence;
+    let windows = report.windows.clone();
     let Some(before) = delivered else {
         ledgers.write(report);
         return Delivered { sequence, ledgers, windows };
@@ -120,7 +121,8 @@ mod tests {
             let ledgers = Ledgers { drawn: self.recorder.read(), ..Ledgers::default() };
             self.windows.mark(now, ledgers.clone());
             let windows = vec![self.windows.to_wire(now, WINDOWS[0]), self.windows.to_wire(now, WINDOWS[1])];
-            let (sequence, sent) = (self.sequence, windows.clone());
+            let sequence = self.sequence;
+            let sent = windows.clone();
             let mut report =
                 NodeReport { node_id: 1, boot: 1, sequence, windows: sent, ..NodeReport::default() };
             let delivered = write(&mut report, ledgers.clone(), self.delivered.take());

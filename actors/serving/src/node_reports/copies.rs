@@ -137,7 +137,8 @@ impl NodeReports {
 
     /// Keeps one voter's copy up to date, or this node's file, until a later leader is heard of.
     async fn copy_to(self: &Arc<Self>, node: NodeId, term: u64) {
-        let (mut newest, mut known) = (self.traffic.position.subscribe(), None);
+        let mut newest = self.traffic.position.subscribe();
+        let mut known = None;
         while self.traffic.leads_in() == Some(term) {
             let wanted = *newest.borrow_and_update();
             let answer = if node == self.consensus.node_id() {
@@ -187,8 +188,9 @@ impl NodeReports {
         self: &Arc<Self>,
         message: CopyCountsRequest,
     ) -> Result<Position, Status> {
-        let (term, leader, is_question) =
-            (message.term, NodeId::new(message.leader), message.position.is_none());
+        let term = message.term;
+        let leader = NodeId::new(message.leader);
+        let is_question = message.position.is_none();
         // A new leader must not wait for a fetch from the one before.
         let _turn = if is_question { None } else { Some(self.copies.receiving.lock().await) };
         if self.traffic.change(|holder, _| holder.receive(message, Instant::now()))? {
@@ -205,7 +207,9 @@ impl NodeReports {
         let channel = self.peers.channel(from).map_err(|error| Status::unavailable(error.to_string()))?;
         let mut client = PeerInferenceClient::new(channel).max_decoding_message_size(usize::MAX);
         let parts = timeout(PART_TIMEOUT, client.fetch_counts(FetchCountsRequest {})).await.map_err(late)?;
-        let (mut parts, mut whole, began) = (parts?.into_inner(), Whole::default(), Instant::now());
+        let mut parts = parts?.into_inner();
+        let mut whole = Whole::default();
+        let began = Instant::now();
         while let Some(part) = timeout(PART_TIMEOUT, parts.message()).await.map_err(late)?? {
             whole.add(&part);
         }
@@ -215,7 +219,8 @@ impl NodeReports {
 
     /// Returns true once a majority of the voters has all counts that this node has now, and false if that takes long.
     pub(crate) async fn wait_for_majority(&self) -> bool {
-        let (wanted, mut confirmed) = (*self.traffic.position.borrow(), self.copies.confirmed.subscribe());
+        let wanted = *self.traffic.position.borrow();
+        let mut confirmed = self.copies.confirmed.subscribe();
         let copied = confirmed.wait_for(|confirmed| {
             is_majority(&self.consensus.status().voters, |voter| {
                 confirmed.get(voter).is_some_and(|has| *has >= wanted)

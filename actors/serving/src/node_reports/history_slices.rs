@@ -41,7 +41,8 @@ impl NodeReports {
             let answer = tokio::time::timeout(timeout, self.pieces_of(node_id, request)).await;
             (node_id, answer.unwrap_or_else(|_| Err(format!("no answer within {timeout:?}"))))
         });
-        let (mut heard, mut missing) = (Vec::new(), Vec::new());
+        let mut heard = Vec::new();
+        let mut missing = Vec::new();
         for (node_id, answer) in futures::future::join_all(asked).await {
             match answer {
                 Ok(pieces) => heard.push(pieces),

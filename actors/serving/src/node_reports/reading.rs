@@ -46,8 +46,8 @@ impl NodeReports {
         if !self.traffic.has_cluster_windows() {
             return reports;
         }
-        let (within, members) =
-            ((self.interval * UNREPORTED_AFTER.0).max(UNREPORTED_AFTER.1), self.consensus.applied());
+        let within = (self.interval * UNREPORTED_AFTER.0).max(UNREPORTED_AFTER.1);
+        let members = self.consensus.applied();
         let healthy = self.peers.health().borrow().healthy.clone();
         let is_unreported = |node: &NodeId| {
             members.state.members.get(*node).is_some() && !self.reported_within(*node, within)
@@ -205,8 +205,9 @@ impl NodeReports {
 
 /// Copies a report without the entries of other models in its long lists. The report is the same afterwards.
 fn sections_of_model(report: &mut NodeReport, model_id: u64) -> NodeReport {
-    let (windows, drifts, qualities) =
-        (take(&mut report.windows), take(&mut report.drifts), take(&mut report.qualities));
+    let windows = take(&mut report.windows);
+    let drifts = take(&mut report.drifts);
+    let qualities = take(&mut report.qualities);
     let of_window = |window: &Window| Window {
         counts: window.counts.iter().filter(|it| it.model_id == model_id).cloned().collect(),
         ..*window
@@ -217,6 +218,8 @@ fn sections_of_model(report: &mut NodeReport, model_id: u64) -> NodeReport {
         qualities: qualities.iter().filter(|it| it.model_id == model_id).cloned().collect(),
         ..report.clone()
     };
-    (report.windows, report.drifts, report.qualities) = (windows, drifts, qualities);
+    report.windows = windows;
+    report.drifts = drifts;
+    report.qualities = qualities;
     part
 }

@@ -86,7 +86,8 @@ mod tests {
 
     #[test]
     fn a_peer_that_was_full_rests_for_that_version_and_not_for_long() {
-        let (overflow, now) = (Overflow::default(), Instant::now());
+        let overflow = Overflow::default();
+        let now = Instant::now();
         let (idle, _) = peer(2, 0);
         let is_asked = |version, millis| {
             let at = now + Duration::from_millis(millis);

@@ -114,7 +114,8 @@ impl Backend {
     }
 
     fn begin_span(&self, forwarded: &ForwardRequest) -> Option<Box<OpenSpan>> {
-        let (spans, caller) = (self.spans.as_ref()?, Traceparent::read(&forwarded.traceparent)?);
+        let spans = self.spans.as_ref()?;
+        let caller = Traceparent::read(&forwarded.traceparent)?;
         let state = (!forwarded.tracestate.is_empty()).then(|| forwarded.tracestate.as_str().into());
         Some(spans.begin(caller, state, Instant::now(), SpanWork::Forwarded))
     }
@@ -256,11 +257,13 @@ impl PeerInference for PeerInferenceService {
         &self,
         request: Request<NodeReport>,
     ) -> Result<Response<NodeReportResponse>, Status> {
-        let (reports, mut report) = (&self.backend()?.reports, request.into_inner());
+        let reports = &self.backend()?.reports;
+        let mut report = request.into_inner();
         machine::compare_clocks(&mut report);
         let is_last = report.is_last;
         let accepts_changes = reports.accept(report) && (!is_last || reports.wait_for_majority().await);
-        let (boot, windows) = (reports.listener().boot, reports.traffic.windows_of_nodes());
+        let boot = reports.listener().boot;
+        let windows = reports.traffic.windows_of_nodes();
         let windows_ms = windows.iter().map(|over| over.as_secs() * 1_000).collect();
         let scale = reports.scale_as_leader();
         let notified = reports.notified.answer();

@@ -47,7 +47,8 @@ impl TrafficChange {
         };
         let mut change = Self::default();
         for &ordinal in model.versions.keys() {
-            let (had, has) = (has_traffic(before, model, ordinal), has_traffic(after, model, ordinal));
+            let had = has_traffic(before, model, ordinal);
+            let has = has_traffic(after, model, ordinal);
             if has && (!had || weight(after, ordinal) > weight(before, ordinal)) {
                 change.gaining.push(ordinal);
             } else if had && !has {
@@ -135,7 +136,8 @@ impl<'a> Outlook<'a> {
         if self.is_held(id) {
             return self.outage(id).map_or(Availability::Loaded, Availability::Lost);
         }
-        let (footprint, mut fits_in_place) = (binding_footprint(version), false);
+        let footprint = binding_footprint(version);
+        let mut fits_in_place = false;
         let mut reasons: BTreeMap<String, BTreeSet<NodeId>> = BTreeMap::new();
         for node in self.nodes_of(model, ordinal) {
             let failure = self.view.node(node).and_then(|report| report.failed.get(&id));

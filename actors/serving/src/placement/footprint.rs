@@ -41,7 +41,8 @@ pub(super) fn binding_footprint(version: &Version) -> Footprint {
 pub(super) fn peak_bytes(footprints: impl IntoIterator<Item = Footprint>) -> u64 {
     let mut in_order: Vec<Footprint> = footprints.into_iter().collect();
     in_order.sort_unstable_by_key(|footprint| Reverse(footprint.extra));
-    let (mut loaded, mut peak) = (0_u64, 0);
+    let mut loaded = 0_u64;
+    let mut peak = 0;
     for footprint in in_order {
         peak = peak.max(loaded.saturating_add(footprint.while_loading()));
         loaded = loaded.saturating_add(footprint.stays);

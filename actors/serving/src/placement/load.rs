@@ -89,7 +89,8 @@ async fn unpacked(
     order: &LoadOrder,
     timeout: Duration,
 ) -> Result<PathBuf, LoadFailure> {
-    let (file, digest) = (sound_file(&artifacts, order, timeout).await.map_err(again)?, order.version.digest);
+    let file = sound_file(&artifacts, order, timeout).await.map_err(again)?;
+    let digest = order.version.digest;
     tokio::task::spawn_blocking(move || unpack::settle(&artifacts, digest, file))
         .await
         .map_err(|error| again(format!("unpacking panicked: {error}")))?
@@ -106,7 +107,8 @@ async fn sound_file(
     let LoadOrder { key, version, .. } = order;
     let ensure = || artifacts.ensure_local(version.digest, version.size_bytes, timeout);
     let file = ensure().await.map_err(|error| error.to_string())?;
-    let (store, digest) = (artifacts.clone(), version.digest);
+    let store = artifacts.clone();
+    let digest = version.digest;
     let check = move || store.check(digest);
     let checked = match order.urgency {
         Urgency::Requested => tokio::task::spawn_blocking(check).await,

@@ -61,7 +61,8 @@ mod tests {
 
     #[test]
     fn only_a_lasting_excess_and_quick_recent_reloads_are_reported() {
-        let (pressure, began) = (MemoryPressure::default(), Instant::now());
+        let pressure = MemoryPressure::default();
+        let began = Instant::now();
         let at = |seconds| began + Duration::from_secs(seconds);
         let reported = |seconds| {
             let mut machine = Machine::default();

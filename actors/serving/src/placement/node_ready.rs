@@ -215,7 +215,9 @@ mod tests {
                 cluster.ready(model, first);
             }
             let table = RoutingTable::default().updated(&cluster.state).unwrap();
-            let (view, now, node) = (ReadinessView::default(), Instant::now(), NodeReady::default());
+            let view = ReadinessView::default();
+            let now = Instant::now();
+            let node = NodeReady::default();
             Self { table, view, has_quorum: true, now, node }
         }
 

@@ -99,7 +99,8 @@ mod tests {
             ..ClusterHealth::default()
         };
         let view = ReadinessView::default().with(heard, NodeReadiness::default(), 0).unwrap();
-        let (mut silences, now) = (NodeWatch::default(), Instant::now());
+        let mut silences = NodeWatch::default();
+        let now = Instant::now();
         let nodes = silences.nodes(this, &cluster.state, &health, &view, now);
         assert_eq!(nodes.candidates, [this, heard, silent]);
         assert_eq!((nodes.silent, nodes.unreachable), ([silent].into(), BTreeSet::new()));

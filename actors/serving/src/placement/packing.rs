@@ -36,7 +36,8 @@ pub struct Shortage {
 impl fmt::Display for Shortage {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { label, node, .. } = self;
-        let (needed, left) = (self.loading_bytes.div_ceil(1 << 20), self.left_bytes >> 20);
+        let needed = self.loading_bytes.div_ceil(1 << 20);
+        let left = self.left_bytes >> 20;
         let advice = if self.needs_a_node { "add a node or memory" } else { "add memory" };
         write!(
             formatter,
@@ -64,12 +65,14 @@ fn surely_fits(state: &State, budget: u64) -> bool {
 }
 
 fn bytes_for_everything(state: &State) -> u64 {
-    let (mut fixed, mut extra) = (0_u64, 0);
+    let mut fixed = 0_u64;
+    let mut extra = 0;
     for model in state.models.iter() {
         let may_stay = model.idle_millis == 0 || state.rollouts.owner_of(&model.name).is_some();
         for footprint in may_be_loaded(model).map(|version| footprint(version, None)) {
             let stays = if may_stay { footprint.stays } else { 0 };
-            (fixed, extra) = (fixed.saturating_add(stays), extra.max(footprint.while_loading() - stays));
+            fixed = fixed.saturating_add(stays);
+            extra = extra.max(footprint.while_loading() - stays);
         }
     }
     fixed.saturating_add(extra)
@@ -92,9 +95,11 @@ impl Claim<'_> {
 
 /// Versions in the order in which they choose. All nodes must agree, so traffic counts only once all know ranks.
 fn in_turn(state: &State) -> Vec<Claim<'_>> {
-    let (mut all, has_ranks) = (Vec::new(), has_ranks(state));
+    let mut all = Vec::new();
+    let has_ranks = has_ranks(state);
     for model in state.models.iter() {
-        let (model, kept): (&Model, _) = (model, routed_and_newest(state, model));
+        let kept = routed_and_newest(state, model);
+        let model: &Model = model;
         let is_idle = model.idle_millis > 0;
         let versions = may_be_loaded(model)
             .filter(|it| is_idle || kept.contains(&it.ordinal) || is_outdated(state, model, it.ordinal));
@@ -152,7 +157,8 @@ pub(super) fn pack(
     let mut new_node = Room::new(state, budgets.values().copied().max().unwrap_or(0));
     for claim in in_turn(state) {
         let Claim { turn, model, version, footprint } = claim;
-        let (ordinal, preferred) = (version.ordinal, order(model, version.ordinal));
+        let ordinal = version.ordinal;
+        let preferred = order(model, version.ordinal);
         let count =
             if model.replicas == 0 { preferred.len() } else { preferred.len().min(model.replicas as usize) };
         let is_full = |node: &NodeId| rooms.get(node).is_none_or(|room| !room.takes(footprint));
@@ -198,9 +204,13 @@ pub(super) fn nodes_enough(state: &State, budgets: &BTreeMap<NodeId, u64>) -> u3
     if pack(state, &[(node, largest)].into(), |_, _| vec![node]).shortages.is_empty() {
         return 0;
     }
-    let (mut room, mut before, mut copies_before, mut enough) = (largest, 0_u64, 0_u64, 0);
+    let mut room = largest;
+    let mut before = 0_u64;
+    let mut copies_before = 0_u64;
+    let mut enough = 0;
     for claim in in_turn(state).into_iter().filter(|claim| claim.turn.rank != Rank::Spare) {
-        let (replicas, is_fixed) = (u64::from(claim.model.replicas), u64::from(claim.stays()));
+        let replicas = u64::from(claim.model.replicas);
+        let is_fixed = u64::from(claim.stays());
         if replicas == 0 {
             room = room.saturating_sub(claim.footprint.stays * is_fixed);
         } else if let Some(spare) = room.checked_sub(claim.footprint.while_loading()) {
@@ -235,7 +245,8 @@ mod tests {
 
     #[test]
     fn no_node_is_overfilled_on_as_many_nodes_as_are_said_to_be_enough() {
-        let (mut random, mut moved) = (StdRng::seed_from_u64(7), 0);
+        let mut random = StdRng::seed_from_u64(7);
+        let mut moved = 0;
         for _ in 0..200 {
             let mut cluster = TestState::default();
             for number in 0..random.random_range(4..12) {
@@ -247,7 +258,8 @@ mod tests {
             }
             let state = &cluster.state;
             let budgets = equal_nodes(nodes_enough(state, &equal_nodes(1)).max(2));
-            let (packing, nodes) = (packed(state, &budgets), Vec::from_iter(budgets.keys().copied()));
+            let packing = packed(state, &budgets);
+            let nodes = Vec::from_iter(budgets.keys().copied());
             assert_eq!(packing.shortages, []);
             let mut used = BTreeMap::new();
             for Claim { model, version, .. } in in_turn(state) {

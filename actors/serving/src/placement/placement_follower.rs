@@ -209,8 +209,10 @@ impl PlacementFollower {
         let mut health = self.peers.health();
         let mut view = self.board.watch_view();
         let mut version_health = self.local.watch_health();
-        let (mut changes, mut silences) = (ModelChanges::default(), NodeWatch::default());
-        let (mut work, mut known_nodes) = (Work::default(), PlacementNodes::default());
+        let mut changes = ModelChanges::default();
+        let mut silences = NodeWatch::default();
+        let mut work = Work::default();
+        let mut known_nodes = PlacementNodes::default();
         work.report.installs_nothing = !self.host.installs_packages;
         work.report.has_strict_budget = self.model_memory.is_strict;
         loop {
@@ -392,8 +394,8 @@ impl PlacementFollower {
 
     /// Queues a load, or moves a queued one to the position for its current urgency.
     fn enqueue(&self, work: &mut Work, model: &mut ModelWork, order: LoadOrder, demand: Demand) {
-        let (entry, now) =
-            (model.entries.entry(order.id).or_insert_with(|| Entry::new(&order)), Instant::now());
+        let entry = model.entries.entry(order.id).or_insert_with(|| Entry::new(&order));
+        let now = Instant::now();
         let number = if let Phase::Queued(ticket) = entry.phase {
             work.queue.remove(&ticket);
             ticket.number
@@ -413,7 +415,8 @@ impl PlacementFollower {
             work.tickets_given
         };
         let ticket = Ticket::of(&order, number);
-        (entry.phase, entry.turn) = (Phase::Queued(ticket), order.turn);
+        entry.phase = Phase::Queued(ticket);
+        entry.turn = order.turn;
         work.queue.insert(ticket, order);
     }
 
@@ -423,7 +426,8 @@ impl PlacementFollower {
             if work.loads_running >= if is_requested { REQUESTED_LOADS_AT_ONCE } else { LOADS_AT_ONCE } {
                 return;
             }
-            let (ticket, order) = (*ticket, order.clone());
+            let ticket = *ticket;
+            let order = order.clone();
             let admission = self.admit(work, input, &order);
             if admission == Admission::Wait {
                 return;
@@ -441,8 +445,11 @@ impl PlacementFollower {
             entry.phase = Phase::Loading;
             let displaced_at = entry.displaced_at.take_if(|_| admission != Admission::LeaveOut);
             work.loads_running += 1;
-            let (artifacts, host, timeout) = (self.artifacts.clone(), self.host.clone(), self.load_timeout);
-            let (model, id) = (order.key.model.clone(), order.id);
+            let artifacts = self.artifacts.clone();
+            let host = self.host.clone();
+            let timeout = self.load_timeout;
+            let model = order.key.model.clone();
+            let id = order.id;
             let unloaded = match admission {
                 Admission::LeaveOut => Some(Done::Prepared),
                 Admission::Refuse(failure) => Some(Done::Load(Err(failure))),
@@ -488,8 +495,8 @@ impl PlacementFollower {
         self.explaining.release(id);
         let host = self.host.clone();
         let key = entry.key.clone();
-        let (makes_room, last_request) =
-            (!matches!(done, Done::Unload), last_request.unwrap_or_else(Instant::now));
+        let makes_room = !matches!(done, Done::Unload);
+        let last_request = last_request.unwrap_or_else(Instant::now);
         work.spawn(key.model.clone(), id, async move {
             tokio::time::sleep_until(last_request + QUIESCE).await;
             if tokio::time::timeout(UNLOAD_TIMEOUT, host.unload(&key)).await.is_err() {
@@ -524,10 +531,12 @@ impl PlacementFollower {
                 work.memory.set(id, bytes);
                 work.measuring.add(name.clone(), id, version.processes());
                 work.just_loaded.push((name.clone(), id));
-                (work.has_grown, entry.has_given_way) = (true, false);
+                work.has_grown = true;
+                entry.has_given_way = false;
                 tracing::info!(model = %entry.key.model, ordinal = %entry.key.ordinal, "version is loaded");
                 self.local.insert(id, &version);
-                let (loaded_at, recent) = (Instant::now(), Recent::NoIdleTime);
+                let loaded_at = Instant::now();
+                let recent = Recent::NoIdleTime;
                 entry.succeed(Phase::Loaded { version, loaded_at, release_at: None, recent });
             }
             Done::Load(Err(mut failure)) => {
@@ -543,7 +552,8 @@ impl PlacementFollower {
             }
             Done::Prepared => entry.succeed(Phase::Displaced),
             Done::Displacement => {
-                (entry.phase, entry.displaced_at) = (Phase::Displaced, Some(Instant::now()))
+                entry.phase = Phase::Displaced;
+                entry.displaced_at = Some(Instant::now());
             }
             Done::Unload => {
                 model.entries.remove(&id);

@@ -130,7 +130,8 @@ fn replace(view: &mut Arc<ReadinessView>, newer: Option<ReadinessView>) -> bool 
 /// Listens to every peer that is healthy or that gossip hears, because an unhealthy node still predicts. Never
 /// returns. Dropping the future stops listening.
 pub async fn follow_peers(board: Arc<ReadinessBoard>, peers: Peers) {
-    let (mut live, mut health) = (peers.live(), peers.health());
+    let mut live = peers.live();
+    let mut health = peers.health();
     let mut listeners: BTreeMap<NodeId, AbortOnDropHandle<()>> = BTreeMap::new();
     let mut healthy: BTreeSet<NodeId> = BTreeSet::new();
     loop {

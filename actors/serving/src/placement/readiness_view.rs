@@ -362,7 +362,8 @@ pub fn less_loaded_of_two(candidates: &[Replica], random: u64) -> Option<&Replic
     }
     // The second candidate is drawn from the others, so it differs from the first.
     let second = (first + 1 + (random / count) % (count - 1)) % count;
-    let (first, second) = (&candidates[first as usize], &candidates[second as usize]);
+    let first = &candidates[first as usize];
+    let second = &candidates[second as usize];
     Some(if second.load.estimate() < first.load.estimate() { second } else { first })
 }
 

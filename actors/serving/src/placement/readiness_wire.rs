@@ -21,7 +21,8 @@ impl NodeReadiness {
         };
         let nothing = Self::default();
         for id in self.changed_since(sent.unwrap_or(&nothing)) {
-            let (model_id, ordinal) = (id.model_id, id.ordinal.get());
+            let model_id = id.model_id;
+            let ordinal = id.ordinal.get();
             let wire_id = WireId { model_id, ordinal };
             message.changed.extend(message.only_changes.then_some(wire_id));
             message.loading.extend(self.loading.contains(&id).then_some(wire_id));
@@ -136,8 +137,10 @@ mod tests {
         fn changes_add_up_to_the_whole_report(
             rounds in prop::collection::vec(prop::collection::vec((0..150_u64, 0..7_u32, any::<bool>()), 0..40), 1..8),
         ) {
-            let (mut report, mut sent) = (NodeReadiness::default(), None);
-            let (mut from_changes, mut from_whole) = (NodeReadiness::default(), NodeReadiness::default());
+            let mut report = NodeReadiness::default();
+            let mut sent = None;
+            let mut from_changes = NodeReadiness::default();
+            let mut from_whole = NodeReadiness::default();
             for changes in rounds {
                 for (model_id, state, is_in_use) in &changes {
                     set(&mut report, *model_id, *state, *is_in_use);

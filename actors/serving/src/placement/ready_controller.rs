@@ -116,7 +116,8 @@ impl Pending {
         let assignments = self.cache.get(state, &candidates);
         if candidates != self.candidates || *assignments != self.assignments {
             changed.extend(self.by_model.keys().cloned());
-            (self.candidates, self.assignments) = (candidates, assignments.clone());
+            self.candidates = candidates;
+            self.assignments = assignments.clone();
         }
         changed.iter().flat_map(|name| self.look_at(name, state, view, now)).collect()
     }
@@ -182,7 +183,8 @@ fn verdict(
     view: &ReadinessView,
     is_overdue: bool,
 ) -> Option<ModelCommand> {
-    let (model, ordinal) = (model.clone(), id.ordinal);
+    let model = model.clone();
+    let ordinal = id.ordinal;
     let has = |node: &NodeId| view.has(*node, id);
     let all_finished = placed.iter().all(|node| has(node) || refusal(view, *node, id).is_some());
     if (all_finished && placed.iter().any(has)) || (is_overdue && !view.holders(id).is_empty()) {
@@ -272,7 +274,9 @@ mod tests {
 
     #[test]
     fn a_load_that_never_ends_is_waited_for_twice_as_long_as_the_last_one_took() {
-        let (mut input, mut pending, pushed) = (input(), Pending::default(), Instant::now());
+        let mut input = input();
+        let mut pending = Pending::default();
+        let pushed = Instant::now();
         let mut after = |input: &Scene, seconds| {
             pending.proposals(
                 &input.cluster.state,

@@ -67,7 +67,8 @@ impl VersionUsage {
 
     /// Notes a request that waits until the version is loaded, which makes loading it urgent.
     pub fn wait_for(&self, version: &RoutedVersion) -> UsageGuard<'_> {
-        let (last, version) = (self.last_request(version), (version.key.model.clone(), version.id));
+        let last = self.last_request(version);
+        let version = (version.key.model.clone(), version.id);
         if last.waiters.fetch_add(1, Ordering::SeqCst) == 0 {
             self.tell_placement(version.clone());
         }
@@ -81,7 +82,8 @@ impl VersionUsage {
         let mut versions = self.versions.write();
         let last = versions.entry(version.id).or_insert_with(|| {
             self.tell_placement((version.key.model.clone(), version.id));
-            let (millis_after_first, waiters) = (AtomicU64::new(0), AtomicUsize::new(0));
+            let millis_after_first = AtomicU64::new(0);
+            let waiters = AtomicUsize::new(0);
             Arc::new(LastRequest { first: Instant::now(), millis_after_first, waiters })
         });
         Arc::clone(last)
@@ -136,7 +138,8 @@ mod tests {
 
     #[test]
     fn a_version_is_in_use_while_a_request_waits_and_for_the_idle_time_after_it() {
-        let (usage, version) = (VersionUsage::default(), routed_version("digits"));
+        let usage = VersionUsage::default();
+        let version = routed_version("digits");
         usage.record(&version);
         assert_eq!(usage.take_added(), [], "the model has no idle time");
         let burst = [usage.wait_for(&version), usage.wait_for(&version)];

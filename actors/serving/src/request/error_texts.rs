@@ -54,7 +54,8 @@ pub struct ErrorText {
 /// Texts with the same result differ only in their numbers. Digits within a word, such as `x1`, are part of
 /// the word.
 pub fn reason_of(text: &str) -> u64 {
-    let (mut hasher, mut before) = (DefaultHasher::new(), ' ');
+    let mut hasher = DefaultHasher::new();
+    let mut before = ' ';
     for character in text.chars() {
         if !character.is_ascii_digit() || before.is_alphanumeric() || before == '_' {
             hasher.write_u32(character.into());
@@ -74,14 +75,16 @@ impl ErrorTexts {
     /// apart.
     pub(crate) fn log(&self, routed: &Routed, request_id: &str, id: &str, error: &InferError) {
         let InferError::Internal(reason) = error else { return };
-        let (mut paces, now) = (self.paces.lock(), Instant::now());
+        let mut paces = self.paces.lock();
+        let now = Instant::now();
         if paces.len() > VERSIONS_MAX {
             paces.clear();
         }
         let pace =
             paces.entry(routed.version.id.model_id).or_insert_with(|| Pace::new(now, LOGGED_PER_SECOND_MAX));
         if pace.admits(now) {
-            let (model, left_out) = (routed.version.key.model.as_str(), pace.left_out());
+            let model = routed.version.key.model.as_str();
+            let left_out = pace.left_out();
             drop(paces);
             let id = Some(id).filter(|id| !id.is_empty());
             tracing::error!(model, reason, request_id, id, left_out, "prediction failed");
@@ -97,7 +100,8 @@ impl ErrorTexts {
     ) {
         let (model, version, decision) = request;
         let text = error.reason().map(|text| text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned());
-        let (text, request_id) = (text.with_short_traceback(), request_id.to_owned());
+        let text = text.with_short_traceback();
+        let request_id = request_id.to_owned();
         let reason = reason_of(text.with_quotation());
         let mut by_version = self.by_version.lock();
         if by_version.len() >= VERSIONS_MAX && !by_version.contains_key(&version) {
@@ -111,7 +115,9 @@ impl ErrorTexts {
         if let Some(known) = texts.iter_mut().find(|known| known.reason == reason) {
             known.requests += 1;
             known.newest_unix_micros = unix_micros;
-            (known.text, known.request_id, known.decision) = (text, request_id, decision);
+            known.text = text;
+            known.request_id = request_id;
+            known.decision = decision;
             return;
         }
         if texts.len() >= TEXTS_MAX {
@@ -134,11 +140,13 @@ impl ErrorTexts {
 
     /// Removes tracebacks and request ids too. Returns the number of errors that had a quotation or a traceback.
     pub(super) fn remove_quotations(&self, model: &str, is_unwanted: impl Fn(&ErrorText) -> bool) -> usize {
-        let (mut by_version, mut removed) = (self.by_version.lock(), 0);
+        let mut by_version = self.by_version.lock();
+        let mut removed = 0;
         for error in by_version.values_mut().flatten().filter(|error| error.model.as_str() == model) {
             if is_unwanted(error) {
                 removed += usize::from(error.text.has_quotation() || error.text.traceback().is_some());
-                (error.text, error.request_id) = (error.text.to_string().into(), String::new());
+                error.text = error.text.to_string().into();
+                error.request_id = String::new();
             }
         }
         removed
@@ -161,7 +169,8 @@ mod tests {
     static MODEL: std::sync::LazyLock<ModelName> = std::sync::LazyLock::new(|| "m".parse().unwrap());
 
     fn version(model_id: u64) -> (&'static ModelName, VersionId, Decision) {
-        let (node, epoch) = (starling_domain::NodeId::new(1), starling_domain::Epoch::new(1));
+        let node = starling_domain::NodeId::new(1);
+        let epoch = starling_domain::Epoch::new(1);
         let decision = Decision {
             node,
             boot: 1,

@@ -59,7 +59,8 @@ fn instance_kind(device: DeviceKind) -> Kind {
 
 /// The inputs that a caller sends to a version: its own, with the keys of lookups in place of those that are looked up.
 fn caller_inputs<'a>(model: &RoutedModel, version: &'a RoutedVersion) -> Cow<'a, [TensorSpec]> {
-    let (schema, own) = (&model.schema, Cow::Borrowed(&version.version.signature.inputs[..]));
+    let schema = &model.schema;
+    let own = Cow::Borrowed(&version.version.signature.inputs[..]);
     if !schema.has_lookups() {
         return own;
     }

@@ -52,7 +52,8 @@ impl Inference {
     pub fn missing_versions(&self, model: Option<&str>) -> Vec<MissingVersion> {
         // The lock comes first, so that `NodeReady` never gets an older table than the one before.
         let mut node_ready = self.inner.node_ready.lock();
-        let (view, table) = (self.inner.board.view(), self.inner.routing.table());
+        let view = self.inner.board.view();
+        let table = self.inner.routing.table();
         match model {
             Some(model) => missing_versions(table.model(model).into_iter(), &view),
             None => node_ready.missing_versions(&table, &view),
@@ -242,7 +243,8 @@ impl Inference {
 
     /// Whether the version is unloaded because it has had no requests, or has given way to others.
     pub fn is_idle(&self, model: &str, ordinal: u64) -> bool {
-        let (table, view) = (self.inner.routing.table(), self.inner.board.view());
+        let table = self.inner.routing.table();
+        let view = self.inner.board.view();
         let version = table.model(model).and_then(|model| model.version(Ordinal::new(ordinal)));
         version.is_some_and(|version| view.is_available_on_demand(version))
     }

@@ -133,7 +133,8 @@ impl InferenceInner {
 }
 
 fn not_loaded_in_time(version: &RoutedVersion, deadline: Option<Instant>) -> InferError {
-    let (model, label) = (&version.key.model, &version.version.label);
+    let model = &version.key.model;
+    let label = &version.version.label;
     let text = format!(
         "version '{label}' of model '{model}' was idle and is still being loaded; try again, or allow the request more time"
     );

@@ -46,7 +46,8 @@ impl PassThroughTensors {
         for (index, input) in request.inputs.iter().enumerate() {
             let Some(field) = schema.field(&input.name).filter(|field| field.is_kept) else { continue };
             let refuse = |problem: String| {
-                let (name, model) = (&field.name, &request.model_name);
+                let name = &field.name;
+                let model = &request.model_name;
                 InferError::InvalidArgument(format!(
                     "pass-through field '{name}' for model '{model}' {problem}"
                 ))

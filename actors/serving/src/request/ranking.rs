@@ -74,7 +74,8 @@ impl Candidates {
                 parameters.get(MISSING_PARAMETER).and_then(missing_positions).unwrap_or_default(),
             ),
             _ => {
-                let (model, items) = (&request.model_name, &rules.items);
+                let model = &request.model_name;
+                let items = &rules.items;
                 return refuse(format!(
                     "model '{model}' ranks the items in '{items}', so a request needs that field, with one id for each candidate"
                 ));

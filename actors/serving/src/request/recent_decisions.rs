@@ -163,7 +163,9 @@ fn within_bounds(
         Vec::from_iter(own.filter_map(|(name, value)| Some((name, value.parameter_choice.as_ref()?))));
     // The selection must not depend on the order of a hash map.
     own.sort_unstable_by_key(|(name, _)| *name);
-    let (mut kept, mut bytes, mut left_out) = (Vec::new(), 0, 0);
+    let mut kept = Vec::new();
+    let mut bytes = 0;
+    let mut left_out = 0;
     for (name, choice) in own {
         let size = name.len() + value_bytes(choice);
         if kept.len() >= limits.parameters_max || bytes + size > limits.parameter_bytes_max {

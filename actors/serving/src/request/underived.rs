@@ -72,7 +72,9 @@ impl Underived {
     }
 
     fn remember(&self, model: &str, side: &'static str, why: impl FnOnce() -> String) {
-        let (mut recent, key, now) = (self.recent.lock(), (model.to_owned(), side), Instant::now());
+        let mut recent = self.recent.lock();
+        let key = (model.to_owned(), side);
+        let now = Instant::now();
         if recent.len() < SHOWN_MAX || recent.contains_key(&key) {
             recent.entry(key).or_insert_with(|| (why(), now)).1 = now;
         }

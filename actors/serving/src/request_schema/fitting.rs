@@ -61,11 +61,11 @@ impl RequestSchema {
         }
         let signature = &version.signature;
         let is_remote = self.remote_labels.iter().any(|label| label == version.label.as_str());
-        let (listed, matrix) =
-            (signature.input_finder(), signature.matrix.as_ref().map(|matrix| &matrix.input));
+        let listed = signature.input_finder();
+        let matrix = signature.matrix.as_ref().map(|matrix| &matrix.input);
         for index in 0..request.inputs.len() {
-            let (name, sent) =
-                (&request.inputs[index].name, DataType::from_name(&request.inputs[index].datatype));
+            let name = &request.inputs[index].name;
+            let sent = DataType::from_name(&request.inputs[index].datatype);
             let own = listed.get(name).or_else(|| matrix.filter(|matrix| matrix.name == *name));
             let is_converted = |(sent, own): &(DataType, &TensorSpec)| match (*sent, own.data_type) {
                 (DataType::Fp64, DataType::Fp32) if !self.remote_labels.is_empty() => !is_remote,
@@ -88,7 +88,8 @@ impl RequestSchema {
         {
             return None;
         }
-        let (mut request, signature) = (request.clone(), &version.signature);
+        let mut request = request.clone();
+        let signature = &version.signature;
         self.fit(&mut request, version).ok()?;
         let sent = NameFinder::new(&request.inputs, |input| input.name.as_str());
         let has_all =
@@ -104,7 +105,8 @@ pub(super) fn number_types<'a>(
 ) -> HashMap<String, HashSet<DataType>> {
     let mut all = HashMap::<String, HashSet<DataType>>::new();
     for signature in versions.map(|version| &version.signature) {
-        let (columns, matrix) = (signature.by_column(), signature.matrix.iter().map(|matrix| &matrix.input));
+        let columns = signature.by_column();
+        let matrix = signature.matrix.iter().map(|matrix| &matrix.input);
         let is_number = |input: &&TensorSpec| !matches!(input.data_type, DataType::Bytes | DataType::Bool);
         for input in columns.inputs.iter().chain(matrix).filter(is_number) {
             all.entry(input.name.clone()).or_default().insert(input.data_type);

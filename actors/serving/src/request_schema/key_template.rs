@@ -12,7 +12,8 @@ impl KeyTemplate {
     /// Returns `None` unless the text has at least one field, and every brace belongs to a field.
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split('{');
-        let (mut fields, mut literals) = (Vec::new(), vec![parts.next()?.to_owned()]);
+        let mut fields = Vec::new();
+        let mut literals = vec![parts.next()?.to_owned()];
         for part in parts {
             let (field, literal) = part.split_once('}').filter(|(field, _)| !field.is_empty())?;
             fields.push(field.to_owned());

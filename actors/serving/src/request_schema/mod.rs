@@ -155,14 +155,17 @@ impl RequestSchema {
         let mut schema = Self { matrices: signature.matrix.iter().cloned().collect(), ..Self::default() };
         for input in &signature.by_column().inputs {
             let field = schema.field_or_new(&input.name);
-            (field.data_type, field.shape, field.is_used) =
-                (Some(input.data_type), input.shape.clone(), true);
+            field.data_type = Some(input.data_type);
+            field.shape = input.shape.clone();
+            field.is_used = true;
             field.presence = if input.optional { Presence::Optional } else { Presence::Required };
         }
         let matrix = signature.matrix.as_ref().map(|matrix| matrix.input.clone());
-        let (field_count, has_column_names) = (schema.fields.len(), matrix.is_some());
+        let field_count = schema.fields.len();
+        let has_column_names = matrix.is_some();
         schema.main = MainInputs { field_count, matrix, has_column_names, unnamed: None };
-        (schema.outputs, schema.batchable) = (signature.outputs.clone(), signature.batchable);
+        schema.outputs = signature.outputs.clone();
+        schema.batchable = signature.batchable;
         schema.index();
         schema
     }
@@ -223,7 +226,8 @@ impl RequestSchema {
                 }
                 let field = schema.field_or_new(&input.name);
                 if !field.is_input() {
-                    (field.data_type, field.shape) = (Some(input.data_type), input.shape);
+                    field.data_type = Some(input.data_type);
+                    field.shape = input.shape;
                 }
                 // JSON must not be rounded for a version that takes all its digits.
                 let takes_all = *role >= Role::Shadow && input.data_type == DataType::Fp64
@@ -294,8 +298,10 @@ impl RequestSchema {
         if let Some(place) = declared.ranking.as_ref().and_then(|ranking| self.by_name.get(&ranking.items)) {
             self.fields[*place].is_item_id = true;
         }
-        (self.ranking, self.has_service) = (declared.ranking, declared.has_service);
-        (self.envelope, self.remote_labels) = (declared.envelope.map(Arc::new), declared.remote_labels);
+        self.ranking = declared.ranking;
+        self.has_service = declared.has_service;
+        self.envelope = declared.envelope.map(Arc::new);
+        self.remote_labels = declared.remote_labels;
     }
 
     /// The key of a lookup is needed as much as the inputs that it provides.
@@ -319,7 +325,8 @@ impl RequestSchema {
         }
         for name in &lookup.key_fields {
             let field = self.field_or_new(name);
-            (field.is_lookup_key, field.presence) = (true, field.presence.max(presence));
+            field.is_lookup_key = true;
+            field.presence = field.presence.max(presence);
         }
     }
 

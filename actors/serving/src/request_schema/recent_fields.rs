@@ -101,7 +101,8 @@ impl RecentFields {
             while slots.len() >= SLOTS_MAX || slots.front().is_some_and(is_over) {
                 slots.pop_front();
             }
-            let (drawn, directed) = (Counts::default(), Counts::default());
+            let drawn = Counts::default();
+            let directed = Counts::default();
             slots.push_back(Slot { ends: at + SLOT, schema: Arc::clone(schema), drawn, directed });
         }
         let Some(slot) = slots.back_mut() else { return };
@@ -122,7 +123,8 @@ impl RecentFields {
 
     /// The counts of the time `within` before `now`, rounded up to whole slots.
     pub(crate) fn read(&self, within: Duration, now: Instant) -> RecentFieldsResponse {
-        let (mut drawn, mut directed) = (FieldCounts::default(), FieldCounts::default());
+        let mut drawn = FieldCounts::default();
+        let mut directed = FieldCounts::default();
         self.0.for_each(|slots| {
             for slot in slots.iter().filter(|slot| now.saturating_duration_since(slot.ends) < within) {
                 slot.drawn.add_to(&mut drawn, &slot.schema);

@@ -52,7 +52,8 @@ fn keeping_id() -> DeclaredFields {
 #[test]
 fn the_presence_of_an_input_follows_from_the_versions_that_may_answer() {
     use Presence::{Expected, Optional, Required};
-    let (old, new) = (version(&["age", "zip"]), version(&["age", "tenure"]));
+    let old = version(&["age", "zip"]);
+    let new = version(&["age", "tenure"]);
     for (role, zip, tenure, is_used) in [
         (Role::Idle, Required, Optional, false),
         (Role::Shadow, Required, Optional, true),
@@ -76,7 +77,8 @@ fn the_presence_of_an_input_follows_from_the_versions_that_may_answer() {
 
 #[test]
 fn an_idle_version_changes_nothing_about_the_main_inputs_and_the_kept_fields() {
-    let (live, mut idle) = (version(&["x"]), version(&["id", "inputs"]));
+    let live = version(&["x"]);
+    let mut idle = version(&["id", "inputs"]);
     let input = TensorSpec { shape: vec![-1, 2], ..live.signature.inputs[0].clone() };
     idle.signature.matrix =
         Some(NamedMatrix { input, columns: vec!["id".into(), "inputs".into()], is_renamed: true });
@@ -90,7 +92,8 @@ fn an_idle_version_changes_nothing_about_the_main_inputs_and_the_kept_fields() {
 
 #[test]
 fn a_version_gets_its_own_inputs_and_the_names_that_nobody_knows() {
-    let (old, new) = (version(&["age"]), version(&["age", "tenure"]));
+    let old = version(&["age"]);
+    let new = version(&["age", "tenure"]);
     let schema = RequestSchema::new(&[(Role::Main, &old), (Role::Idle, &new)], keeping_id());
     let sent = request(&["id", "tenure", "typo", "age"]);
     assert_eq!(schema.fitted(&sent, &old), Some(request(&["typo", "age"])));
@@ -108,7 +111,8 @@ fn a_shadow_with_reordered_columns_gets_no_matrix() {
         version.signature.matrix = Some(NamedMatrix { input, columns, is_renamed: true });
         version
     };
-    let (live, shadow) = (named(["age", "zip"]), named(["zip", "age"]));
+    let live = named(["age", "zip"]);
+    let shadow = named(["zip", "age"]);
     let schema = RequestSchema::new(&[(Role::Main, &live), (Role::Shadow, &shadow)], keeping_id());
     let mut matrix = ModelInferRequest::default();
     push_input(&mut matrix, "x", DataType::Fp32, vec![1, 2], Bytes::from_static(&[0; 8]));
@@ -119,11 +123,13 @@ fn a_shadow_with_reordered_columns_gets_no_matrix() {
 
 #[test]
 fn counts_outlast_a_change_of_the_schema_and_end_with_their_window() {
-    let (old, new) = (version(&["age"]), version(&["age", "tenure"]));
+    let old = version(&["age"]);
+    let new = version(&["age", "tenure"]);
     let plain = Arc::new(RequestSchema::new(&[(Role::Main, &old)], DeclaredFields::default()));
     let both =
         Arc::new(RequestSchema::new(&[(Role::Main, &old), (Role::Idle, &new)], DeclaredFields::default()));
-    let (recent, began) = (RecentFields::default(), Instant::now());
+    let recent = RecentFields::default();
+    let began = Instant::now();
     let at = |seconds| began + Duration::from_secs(seconds);
     for (schema, names, is_directed, seconds) in [
         (&plain, &["age"][..], false, 0),
@@ -144,7 +150,8 @@ fn counts_outlast_a_change_of_the_schema_and_end_with_their_window() {
 
 #[test]
 fn each_version_gets_a_respelled_input_under_its_own_name() {
-    let (old, new) = (version(&["Monthly Fee", "age"]), version(&["monthly_fee", "age"]));
+    let old = version(&["Monthly Fee", "age"]);
+    let new = version(&["monthly_fee", "age"]);
     for role in [Role::Idle, Role::Shadow, Role::Routed] {
         for (main, other) in [(&old, &new), (&new, &old)] {
             let schema = RequestSchema::new(&[(Role::Main, main), (role, other)], DeclaredFields::default());

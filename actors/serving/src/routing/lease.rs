@@ -45,7 +45,8 @@ mod tests {
 
     #[test]
     fn a_lease_covers_what_arrives_before_it_runs_out() {
-        let (lease, now) = (Lease::default(), Instant::now());
+        let lease = Lease::default();
+        let now = Instant::now();
         assert!(!lease.covers(now), "there is none to begin with");
         lease.extend(now + Duration::from_secs(5));
         assert!(lease.covers(now + Duration::from_millis(4_999)));
@@ -56,7 +57,8 @@ mod tests {
 
     #[test]
     fn a_table_that_was_replaced_gets_no_more_time() {
-        let (old, now) = (Lease::default(), Instant::now());
+        let old = Lease::default();
+        let now = Instant::now();
         old.extend(now + Duration::from_secs(1));
         let new = old.inherited();
         new.extend(now + Duration::from_secs(9));

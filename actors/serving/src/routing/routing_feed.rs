@@ -122,7 +122,8 @@ mod tests {
     #[test]
     fn a_drained_node_is_known() {
         let mut cluster = TestState::default();
-        let (first, second) = (cluster.join(), cluster.join());
+        let first = cluster.join();
+        let second = cluster.join();
         let feed = RoutingFeed::new(&applied(&cluster));
         assert!(!feed.is_draining(first));
         cluster.drain(first);

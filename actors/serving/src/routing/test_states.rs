@@ -135,27 +135,31 @@ impl TestState {
         shadows: Vec<Shadow<VersionRef>>,
     ) {
         self.raise(3);
-        let (rules, shadows) = (Some(rules), Some(shadows));
+        let rules = Some(rules);
+        let shadows = Some(shadows);
         let model = model.parse().unwrap();
         self.apply(Command::Route(RouteCommand::Configure { model, rules, shadows, expected_epoch: None }));
     }
 
     pub(crate) fn fence(&mut self, model: &str, when_cut_off: WhenCutOff) {
         self.raise(6);
-        let (model, when_cut_off) = (model.parse().unwrap(), Some(when_cut_off));
+        let model = model.parse().unwrap();
+        let when_cut_off = Some(when_cut_off);
         self.apply(Command::Route(RouteCommand::Fence(FenceCommand::Set { model, when_cut_off })));
     }
 
     /// Records that every node uses the route as it is.
     pub(crate) fn settle(&mut self, model: &str) {
         let at = self.state.routes.get(model).unwrap().newest_change();
-        let (model, witnesses) = (model.parse().unwrap(), Witnesses::default());
+        let model = model.parse().unwrap();
+        let witnesses = Witnesses::default();
         self.apply(Command::Route(RouteCommand::Fence(FenceCommand::Settle { model, at, witnesses })));
     }
 
     pub(crate) fn start_rollout(&mut self, name: &str, spec: RolloutSpec<VersionRef>) {
         self.raise(5);
-        let (name, spec) = (name.parse().unwrap(), Box::new(spec));
+        let name = name.parse().unwrap();
+        let spec = Box::new(spec);
         self.apply(Command::Rollout(RolloutCommand::Start { name, spec, again: true }));
     }
 
@@ -187,12 +191,14 @@ impl TestState {
 
     /// Changes the weights of a rollout's arms.
     pub(crate) fn set_arms(&mut self, name: &str, arms: &[(&str, &str, u32)]) {
-        let (name, arms) = (name.parse().unwrap(), named(arms));
+        let name = name.parse().unwrap();
+        let arms = named(arms);
         self.apply(Command::Rollout(RolloutCommand::SetArms { name, arms }));
     }
 
     pub(crate) fn abort_rollout(&mut self, name: &str) {
-        let (name, why) = (name.parse().unwrap(), String::new());
+        let name = name.parse().unwrap();
+        let why = String::new();
         self.apply(Command::Rollout(RolloutCommand::Abort { name, why }));
     }
 

@@ -52,7 +52,8 @@ impl AdmissionPermit {
     /// Reserves memory for values that are added to the request. If they do not fit beside the other requests, fails
     /// and releases the reservation.
     pub(crate) fn grow(&mut self, bytes: u64) -> Result<(), InferError> {
-        let (admission, before) = (&self.admission, std::mem::take(&mut self.bytes));
+        let admission = &self.admission;
+        let before = std::mem::take(&mut self.bytes);
         if !admission.exchange(before, before + bytes, admission.max_bytes) {
             return Err(admission.no_memory(bytes));
         }
@@ -282,7 +283,8 @@ mod tests {
 
     #[test]
     fn of_many_who_come_together_so_many_are_refused_as_there_is_no_room_for() {
-        let (admission, together) = (admission(), std::sync::Barrier::new(4));
+        let admission = admission();
+        let together = std::sync::Barrier::new(4);
         for _ in 0..200 {
             let refused = std::thread::scope(|scope| {
                 let comes = || {

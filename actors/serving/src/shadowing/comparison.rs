@@ -87,7 +87,8 @@ pub fn compare(
     shadow: &ModelInferResponse,
     comparison: &Comparison,
 ) -> Vec<OutputVerdict> {
-    let (live, mut shadow) = (outputs(live), outputs(shadow));
+    let live = outputs(live);
+    let mut shadow = outputs(shadow);
     let mut verdicts = Vec::with_capacity(live.len());
     for (name, live) in &live {
         let rule = comparison.rule_for(name);
@@ -168,17 +169,19 @@ fn difference(
     else {
         return Some(OutputMismatch::Unreadable);
     };
-    let (live_elements, shadow_elements) =
-        (Elements::of(data_type, live_raw), Elements::of(data_type, shadow_raw));
+    let live_elements = Elements::of(data_type, live_raw);
+    let shadow_elements = Elements::of(data_type, shadow_raw);
     let pair = Pair { data_type, live: live_elements, shadow: shadow_elements };
-    let (rank, row) = (live.shape.len(), row_length(live.shape));
+    let rank = live.shape.len();
+    let row = row_length(live.shape);
     match rule {
         Agreement::Ignore => None,
         // Equal bytes agree under every rule, unless they contain a NaN or a row that is not a distribution.
         Agreement::Exact if live_raw == shadow_raw => None,
         Agreement::Exact => pair.first_unequal(),
         Agreement::Tolerance { absolute_nano, relative_nano } => {
-            let (absolute, relative) = (absolute_nano as f64 * NANO, relative_nano as f64 * NANO);
+            let absolute = absolute_nano as f64 * NANO;
+            let relative = relative_nano as f64 * NANO;
             pair.first_beyond(absolute, relative)
         }
         Agreement::TopOne if rank < 2 || row == 1 => pair.first_other_value(),

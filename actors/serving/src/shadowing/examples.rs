@@ -186,7 +186,9 @@ fn example_of(disagreement: &Disagreement<'_>) -> ShadowExample {
 }
 
 fn excerpt(name: &str, tensor: &MessageTensor<'_>) -> Excerpt {
-    let (mut values, mut bytes, mut count) = (Vec::new(), 0, 0);
+    let mut values = Vec::new();
+    let mut bytes = 0;
+    let mut count = 0;
     if let (Some(data_type), Some(raw)) = (tensor.data_type(), &tensor.raw) {
         let elements = Elements::of(data_type, raw);
         count = elements.len();
@@ -279,7 +281,8 @@ mod tests {
 
     #[test]
     fn an_example_says_what_differs_and_shows_the_beginning_of_each_tensor() {
-        let (examples, routed) = (ShadowExamples::new(2), routed());
+        let examples = ShadowExamples::new(2);
+        let routed = routed();
         keep(&examples, &routed, "mine", Instant::now());
         let found = examples.newest(|_| true, 10);
         assert_eq!(found.len(), 1);
@@ -294,7 +297,8 @@ mod tests {
 
     #[test]
     fn the_newest_are_kept_and_a_full_shadow_changes_slowly() {
-        let (examples, routed) = (ShadowExamples::new(2), routed());
+        let examples = ShadowExamples::new(2);
+        let routed = routed();
         let begin = Instant::now();
         for (id, millis) in [("1", 0), ("2", 1), ("3", 2), ("4", 200), ("5", 201)] {
             keep(&examples, &routed, id, begin + Duration::from_millis(millis));
@@ -311,7 +315,8 @@ mod tests {
 
     #[test]
     fn a_new_shadow_takes_the_place_of_the_oldest() {
-        let (examples, begin) = (ShadowExamples::new(1), Instant::now());
+        let examples = ShadowExamples::new(1);
+        let begin = Instant::now();
         let mut cluster = TestState::default();
         for number in 0..=SHADOWS_MAX {
             let model = format!("m{number}");
@@ -325,7 +330,8 @@ mod tests {
 
     #[test]
     fn none_are_kept_where_none_are_wanted() {
-        let (examples, routed) = (ShadowExamples::new(0), routed());
+        let examples = ShadowExamples::new(0);
+        let routed = routed();
         keep(&examples, &routed, "1", Instant::now());
         assert_eq!(examples.newest(|_| true, 10).len(), 0);
     }

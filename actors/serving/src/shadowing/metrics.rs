@@ -81,7 +81,8 @@ impl ShadowCollector {
         for (key, cell) in ledger.cells() {
             cells.entry(key.version).or_default().merge(cell);
         }
-        let (mut last_changes, now) = (self.last_changes.lock(), Instant::now());
+        let mut last_changes = self.last_changes.lock();
+        let now = Instant::now();
         last_changes.retain(|id, _| cells.contains_key(id));
         let named = |(id, cell): (VersionId, ShadowCell)| {
             let model = models.get(&id.model_id)?;

@@ -73,7 +73,8 @@ impl<T: QueuedCopy> Inbox<T> {
         if self.copier_sleeps.swap(false, SeqCst) {
             self.something_came.notify_one();
         }
-        let (half_of_copies, half_of_bytes) = (self.max_copies / 2, self.max_bytes / 2);
+        let half_of_copies = self.max_copies / 2;
+        let half_of_bytes = self.max_bytes / 2;
         if copies_before == half_of_copies
             || (bytes_before <= half_of_bytes && bytes_before + bytes > half_of_bytes)
         {

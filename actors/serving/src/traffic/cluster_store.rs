@@ -57,7 +57,9 @@ impl CountsFile {
     /// Brings the file up to date. The holder is not locked while it is written.
     pub(crate) fn save(&mut self, holder: &Mutex<Holder>, wall: Duration, now: Instant) -> io::Result<()> {
         let holder = holder.lock();
-        let (position, clock_ms, unix_ms) = (holder.position(), as_millis(holder.time(now)), as_millis(wall));
+        let position = holder.position();
+        let clock_ms = as_millis(holder.time(now));
+        let unix_ms = as_millis(wall);
         if position == self.saved {
             return Ok(());
         }
@@ -77,7 +79,8 @@ impl CountsFile {
         } else {
             let whole = holder.whole(now).map(|mut part| {
                 if let Some(head) = &mut part.head {
-                    (head.cluster_id, part.unix_ms) = (self.cluster_id.clone(), unix_ms);
+                    head.cluster_id = self.cluster_id.clone();
+                    part.unix_ms = unix_ms;
                 }
                 part
             });
@@ -97,7 +100,8 @@ impl CountsFile {
 
 /// Returns the number of bytes.
 fn write(file: &File, parts: impl Iterator<Item = CountsPart>) -> io::Result<u64> {
-    let (mut file, mut written) = (BufWriter::new(file), 0);
+    let mut file = BufWriter::new(file);
+    let mut written = 0;
     for part in parts {
         let bytes = part.encode_to_vec();
         let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
@@ -112,7 +116,8 @@ fn write(file: &File, parts: impl Iterator<Item = CountsPart>) -> io::Result<u64
 fn next_part(file: &mut impl Read) -> Option<CountsPart> {
     let mut header = [[0; 4]; 2];
     file.read_exact(header.as_flattened_mut()).ok()?;
-    let ([length, checksum], mut bytes) = (header.map(u32::from_le_bytes), Vec::new());
+    let [length, checksum] = header.map(u32::from_le_bytes);
+    let mut bytes = Vec::new();
     file.take(length.into()).read_to_end(&mut bytes).ok()?;
     // Zeroes, which a power failure can leave, would pass as empty messages.
     let is_intact = length > 0 && bytes.len() == length as usize && crc32c::crc32c(&bytes) == checksum;
@@ -126,7 +131,8 @@ fn read(mut file: impl Read, cluster_id: &str, wall: Duration, now: Instant) -> 
     let mut whole = Whole::default();
     whole.add(&first);
     parts.by_ref().take(usize::try_from(count).ok()?).for_each(|part| whole.add(&part));
-    let (mut holder, mut written) = (whole.finish(now)?, [first.clock_ms, first.unix_ms]);
+    let mut holder = whole.finish(now)?;
+    let mut written = [first.clock_ms, first.unix_ms];
     for part in parts {
         written = [part.clock_ms, part.unix_ms];
         holder.apply(part.update?);
@@ -147,9 +153,11 @@ mod tests {
     /// Saves a copy after each of these reports of two requests. Returns the file, and its size after each.
     fn saved(reports: u64) -> (Vec<u8>, Vec<usize>) {
         let folder = tempfile::tempdir().unwrap();
-        let (mut world, path) = (World::new(), folder.path().join("counts"));
+        let mut world = World::new();
+        let path = folder.path().join("counts");
         let (mut file, empty) = CountsFile::open(path.clone(), "one".to_owned(), WALL, world.now);
-        let (mut lent, mut sizes) = (Mutex::new(empty), Vec::new());
+        let mut lent = Mutex::new(empty);
+        let mut sizes = Vec::new();
         for _ in 0..reports {
             world.serve(0, 1);
             world.report(0);
@@ -163,7 +171,8 @@ mod tests {
 
     #[test]
     fn a_file_that_is_cut_at_any_byte_gives_an_earlier_copy_or_none() {
-        let ((bytes, sizes), now) = (saved(4), Instant::now());
+        let (bytes, sizes) = saved(4);
+        let now = Instant::now();
         for cut in 0..=bytes.len() {
             let reports = sizes.iter().filter(|size| **size <= cut).count() as u64;
             let expected = (reports > 0).then_some((2 * reports, reports));
@@ -182,7 +191,8 @@ mod tests {
 
     #[test]
     fn windows_age_while_the_node_is_stopped_and_a_clock_that_went_back_loses_nothing() {
-        let ((bytes, _), now) = (saved(2), Instant::now());
+        let (bytes, _) = saved(2);
+        let now = Instant::now();
         for (wall, expected) in [(WALL + WINDOWS[0] * 2, [0, 4]), (WALL / 2, [4, 4])] {
             let holder = read(bytes.as_slice(), "one", wall, now).unwrap();
             assert_eq!([0, 1].map(|window| of_alerts(&holder, now, WINDOWS[window]).0), expected);

@@ -93,7 +93,8 @@ impl ClusterTraffic {
         let booked_ms = self.time_of_changes(report, base, now).map(as_millis);
         if base.is_some() && changes == unchanged {
             let known = self.by_node.entry(NodeId::new(node_id)).or_default();
-            (known.sequence, known.heard_at) = (sequence, now);
+            known.sequence = sequence;
+            known.heard_at = now;
             return Ok(None);
         }
         Ok(Some(CountsUpdate {
@@ -117,7 +118,8 @@ impl ClusterTraffic {
             // A copy has not heard of the reports that changed nothing.
             return Some(base.heard_at.max(report.uptime_ms.map_or(now, |_| ago(report.confirmed_ago_ms))));
         }
-        let (booted, started) = (ago(report.uptime_ms?), self.windows.started.unwrap_or(now));
+        let booted = ago(report.uptime_ms?);
+        let started = self.windows.started.unwrap_or(now);
         (booted >= started || self.windows.missing_until.is_none()).then_some(booted.max(started))
     }
 
@@ -131,19 +133,22 @@ impl ClusterTraffic {
         let now = Duration::from_millis(update.at_ms);
         self.log_index = self.log_index.max(update.log_index);
         if self.windows.started.is_none() {
-            (self.windows.started, self.windows.missing_until) =
-                (Some(now), update.lacks_past.then_some(now));
+            self.windows.started = Some(now);
+            self.windows.missing_until = update.lacks_past.then_some(now);
         }
         update.ended_nodes.iter().for_each(|node_id| self.end(NodeId::new(*node_id)));
         let Some(changes) = &update.changes else { return };
-        let (node_id, booked) = (NodeId::new(changes.node_id), update.booked_ms.map(Duration::from_millis));
+        let node_id = NodeId::new(changes.node_id);
+        let booked = update.booked_ms.map(Duration::from_millis);
         let known = self.by_node.get(&node_id).map(|known| (known.boot, known.known_since));
         if known.is_some_and(|(boot, _)| boot != changes.boot) {
             self.end(node_id);
         }
         let running = self.by_node.entry(node_id).or_default();
         running.known_since = known.map(|(_, since)| since).or(booked).unwrap_or(now);
-        (running.boot, running.sequence, running.heard_at) = (changes.boot, changes.sequence, now);
+        running.boot = changes.boot;
+        running.sequence = changes.sequence;
+        running.heard_at = now;
         let before = running.ledgers.clone();
         running.ledgers.apply_changes(changes);
         if let Some(booked) = booked {
@@ -243,7 +248,8 @@ impl ClusterTraffic {
         let part = |(node_id, known): (&NodeId, &RunningBoot)| {
             (*node_id, RunningBoot { ledgers: known.ledgers.of_model(model_id), ..*known })
         };
-        let (by_node, ended) = (self.by_node.iter().map(part).collect(), self.ended.of_model(model_id));
+        let by_node = self.by_node.iter().map(part).collect();
+        let ended = self.ended.of_model(model_id);
         Self { by_node, ended, ..Self::default() }.to_wire(|_| None)
     }
 
@@ -355,7 +361,8 @@ mod tests {
             sent.directed = sent.cells.clone();
             traffic.accept(&sent);
         }
-        let (mut all, part) = (merged(&traffic.to_wire(|_| None)), traffic.model_to_wire(2));
+        let mut all = merged(&traffic.to_wire(|_| None));
+        let part = traffic.model_to_wire(2);
         all.retain(|key, _| key.version.model_id == 2);
         assert_eq!(all.values().map(|cell| cell.requests).sum::<u64>(), 8);
         assert_eq!((merged(&part), part.len()), (all, 3));
@@ -375,7 +382,8 @@ mod tests {
     #[test]
     fn counts_of_removed_nodes_stay_until_their_model_is_deleted() {
         let mut cluster = TestState::with_ready_versions("digits", 1);
-        let (model_id, member) = (cluster.state.models.get("digits").unwrap().id, cluster.join());
+        let model_id = cluster.state.models.get("digits").unwrap().id;
+        let member = cluster.join();
         let mut traffic = ClusterTraffic::default();
         traffic.accept(&report(member.get(), 1, 1, 0));
         for removed in 1..=300 {
@@ -396,7 +404,9 @@ mod tests {
 
     #[test]
     fn a_drop_marks_the_stages_and_windows_that_lack_counts() {
-        let (mut traffic, mut node, began) = (ClusterTraffic::default(), LastDrop::default(), Instant::now());
+        let mut traffic = ClusterTraffic::default();
+        let mut node = LastDrop::default();
+        let began = Instant::now();
         for (second, of_ledgers, of_tests, through_index, are_continuing, is_missing) in [
             (1, 0, 0, 0, false, false),
             (2, 0, 5, 0, true, false),

@@ -68,7 +68,8 @@ impl ClusterWindows {
 
     /// The number of intervals, and each as a message that is made when it is needed.
     pub(super) fn intervals(&self) -> (usize, impl Iterator<Item = Interval> + Send + use<>) {
-        let (versions, nodes) = (self.by_version.pieces(), self.by_node.pieces());
+        let versions = self.by_version.pieces();
+        let nodes = self.by_node.pieces();
         let count = versions.len() + nodes.len();
         let versions = versions.into_iter().map(|(tier, piece)| {
             let versions =

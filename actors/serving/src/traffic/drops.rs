@@ -38,7 +38,8 @@ impl LastDrop {
     pub(super) fn observe(&mut self, counts: DropCounts, index: u64, now: Instant) -> Option<Dropped> {
         let before = std::mem::replace(&mut self.counts, counts);
         if counts.of_ledgers > before.of_ledgers {
-            (self.through_index, self.at) = (index, Some(now));
+            self.through_index = index;
+            self.at = Some(now);
         } else if counts.of_tests > before.of_tests {
             self.at = Some(now);
         }

@@ -177,7 +177,8 @@ fn begin_of(at_s: u64, length_s: u64) -> u64 {
 
 /// By how many whole pieces our clock is ahead of theirs, in seconds.
 fn ahead(ours_s: u64, theirs_s: u64, piece_s: u64) -> i64 {
-    let (ours, theirs) = (i64::try_from(ours_s), i64::try_from(theirs_s));
+    let ours = i64::try_from(ours_s);
+    let theirs = i64::try_from(theirs_s);
     let (Ok(ours), Ok(theirs), Ok(piece)) = (ours, theirs, i64::try_from(piece_s)) else { return 0 };
     (ours - theirs + piece / 2).div_euclid(piece) * piece
 }
@@ -194,7 +195,8 @@ fn about(piece: &Piece, request: &PiecesRequest) -> Option<Piece> {
             requests,
             ..Version::default()
         };
-        let (versions, streams) = (wanted.map(in_short).collect(), piece.streams.clone());
+        let versions = wanted.map(in_short).collect();
+        let streams = piece.streams.clone();
         return Some(Piece { versions, streams, ..known });
     }
     if request.model_id > 0 {

@@ -117,7 +117,8 @@ impl Holder {
         if term < self.term {
             return Err(NewerTerm(self.term));
         }
-        (self.leads, self.term) = (self.leads_in(term), term);
+        self.leads = self.leads_in(term);
+        self.term = term;
         Ok(())
     }
 
@@ -164,7 +165,8 @@ impl Holder {
     }
 
     fn make(&mut self, update: CountsUpdate, log_index: u64, now: Instant) {
-        let (after, at_ms) = (Some(self.position.into()), as_millis(self.time(now)));
+        let after = Some(self.position.into());
+        let at_ms = as_millis(self.time(now));
         self.apply(CountsUpdate {
             after,
             term: update.term.max(self.position.term),

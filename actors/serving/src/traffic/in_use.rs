@@ -91,7 +91,8 @@ mod tests {
         for release in 1..900 {
             let ordinal = cluster.register("digits");
             cluster.ready("digits", ordinal);
-            let (from, to) = (format!("v{release}"), format!("v{}", release + 1));
+            let from = format!("v{release}");
+            let to = format!("v{}", release + 1);
             let arms = [("a", from.as_str(), 500_000), ("b", to.as_str(), 500_000)];
             let spec = match release % 4 {
                 0 => canary("digits", &from, &to, 100_000),
@@ -114,7 +115,8 @@ mod tests {
     #[test]
     fn cells_of_deleted_versions_and_models_go_once_the_leader_has_them() {
         let mut cluster = TestState::with_ready_versions("digits", 2);
-        let (recorder, second) = (TrafficRecorder::default(), Ordinal::new(2));
+        let recorder = TrafficRecorder::default();
+        let second = Ordinal::new(2);
         ask(&recorder, &cluster, Ordinal::new(1));
         ask(&recorder, &cluster, second);
         let confirmed = recorder.read();

@@ -29,8 +29,10 @@ impl Ledgers {
     }
 
     pub(crate) fn write(&self, report: &mut NodeReport) {
-        (report.cells, report.directed) = (self.drawn.to_wire(), self.directed.to_wire());
-        (report.shadows, report.queues) = (self.shadows.to_wire(), queue_cells::to_wire(&self.queues));
+        report.cells = self.drawn.to_wire();
+        report.directed = self.directed.to_wire();
+        report.shadows = self.shadows.to_wire();
+        report.queues = queue_cells::to_wire(&self.queues);
     }
 
     /// The requests and copies of one model.
@@ -75,8 +77,10 @@ impl Ledgers {
             // A version that was loaded again counts from zero.
             let was = was.copied().filter(|was| was.queued <= is.queued).unwrap_or_default();
             let (older, newer) = changed.entry(key.version).or_default();
-            (older.queued, older.queue_micros) = (was.queued, was.micros);
-            (newer.queued, newer.queue_micros) = (is.queued, is.micros);
+            older.queued = was.queued;
+            older.queue_micros = was.micros;
+            newer.queued = is.queued;
+            newer.queue_micros = is.micros;
         }
         let came = changed.into_iter().map(|(version, (older, newer))| (version, newer.without(&older)));
         came.filter(|(_, came)| came.requests > 0 || came.queued > 0).collect()

@@ -46,7 +46,8 @@ impl RequestCounts {
     }
 
     fn count_with(&self, routed: &Routed, ending: RequestOutcome, lookups: LookupOutcome) {
-        let (version, epoch) = (routed.version.id, routed.decision.epoch.get());
+        let version = routed.version.id;
+        let epoch = routed.decision.epoch.get();
         let key = CellKey { version, epoch };
         let Some(unit) = routed.decision.arm else {
             return self.directed.record_with(key, ending, lookups, false);
@@ -211,7 +212,8 @@ mod tests {
     fn only_requests_whose_version_was_drawn_are_counted_for_a_comparison() {
         use starling_proto::inference::InferParameter;
         use starling_proto::inference::infer_parameter::ParameterChoice;
-        let (table, ids) = (table(), DecisionIds::new(NodeId::new(1_000), 1));
+        let table = table();
+        let ids = DecisionIds::new(NodeId::new(1_000), 1);
         let staff = InferParameter { parameter_choice: Some(ParameterChoice::StringParam("staff".into())) };
         let staff = ParameterMap::from([("group".to_owned(), staff)]);
         let counts = RequestCounts::default();
@@ -236,8 +238,10 @@ mod tests {
 
     #[test]
     fn a_request_that_is_held_counts_once_when_its_group_does_and_not_before() {
-        let (table, ids) = (table(), DecisionIds::new(NodeId::new(1_000), 1));
-        let (counts, registry) = (RequestCounts::default(), prometheus::Registry::new());
+        let table = table();
+        let ids = DecisionIds::new(NodeId::new(1_000), 1);
+        let counts = RequestCounts::default();
+        let registry = prometheus::Registry::new();
         let metrics = RequestMetrics::register(&registry).unwrap();
         let request = || RouteRequest {
             model: "digits",

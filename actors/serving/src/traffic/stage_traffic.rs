@@ -132,9 +132,11 @@ impl Traffic {
 pub fn stage_epochs(rollout: &Rollout) -> (u64, u64) {
     let Some(newest) = rollout.epochs.last() else { return (u64::MAX, u64::MAX) };
     let stage = rollout.epochs.iter().rev().take_while(|known| known.stratum == newest.stratum);
-    let (mut first, mut count) = (newest.epoch.get(), 0);
+    let mut first = newest.epoch.get();
+    let mut count = 0;
     for known in stage {
-        (first, count) = (known.epoch.get(), count + 1);
+        first = known.epoch.get();
+        count += 1;
     }
     // Only the newest epochs are kept. If the rollout has its first weights in all of them, it has had them
     // since it began; a bandit, for example, has only one stage.

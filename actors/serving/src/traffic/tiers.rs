@@ -103,7 +103,8 @@ impl<K: Ord + Copy> Tier<K> {
     }
 
     fn add(&mut self, at: Duration, now: Duration, came: &BTreeMap<K, WindowCounts>) {
-        let (start, oldest) = (self.start_of(at), self.start_of(now.saturating_sub(self.kept)));
+        let start = self.start_of(at);
+        let oldest = self.start_of(now.saturating_sub(self.kept));
         if start < oldest {
             return;
         }

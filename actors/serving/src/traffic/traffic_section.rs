@@ -94,7 +94,8 @@ impl TrafficSection {
 
     /// Returns this node's counts, and adds the windows to its report unless they were refreshed a moment ago.
     pub(crate) fn fill(&self, report: &mut NodeReport) -> Ledgers {
-        let (mut ledgers, RequestCounts { exposures, draws, .. }) = (self.read(), &self.requests);
+        let mut ledgers = self.read();
+        let RequestCounts { exposures, draws, .. } = &self.requests;
         report.windows = self.due_windows(&mut ledgers);
         let of_cluster = self.holder.lock().traffic().dropped();
         let dropped = DropCounts {
@@ -142,7 +143,8 @@ impl TrafficSection {
     /// The windows of the whole cluster that are wanted now.
     pub(crate) fn cluster_windows(&self, of_model: Option<u64>) -> Vec<ClusterWindow> {
         let holder = self.holder.lock();
-        let (traffic, now) = (holder.traffic().clone(), holder.time(Instant::now()));
+        let traffic = holder.traffic().clone();
+        let now = holder.time(Instant::now());
         drop(holder);
         self.wanted_windows().into_iter().map(|over| traffic.window(now, over, of_model)).collect()
     }
@@ -174,9 +176,12 @@ impl TrafficSection {
     pub(crate) fn take_counts(&self, report: &mut NodeReport) -> bool {
         let is_news = self.leads_in().is_some()
             && self.change(|holder, state| holder.accept(report, state, Instant::now()));
-        (report.cells, report.directed) = (Vec::new(), Vec::new());
-        (report.shadows, report.exposures) = (Vec::new(), Vec::new());
-        (report.queues, report.changes_since) = (Vec::new(), 0);
+        report.cells = Vec::new();
+        report.directed = Vec::new();
+        report.shadows = Vec::new();
+        report.exposures = Vec::new();
+        report.queues = Vec::new();
+        report.changes_since = 0;
         is_news
     }
 
@@ -220,7 +225,8 @@ impl TrafficSection {
 
     /// Sorted from short to long.
     fn wanted_windows(&self) -> Vec<Duration> {
-        let (wanted, looked_at) = (self.wanted.lock(), self.looked_at.lock());
+        let wanted = self.wanted.lock();
+        let looked_at = self.looked_at.lock();
         let is_looked_at =
             |over: &Duration| looked_at.get(over).is_some_and(|at| at.elapsed() < LOOKED_AT_FOR);
         WINDOWS.into_iter().filter(|over| wanted.contains(over) || is_looked_at(over)).collect()

@@ -224,7 +224,8 @@ mod tests {
 
     /// Simulates one request a second and an error each minute.
     fn after(seconds: u64) -> (Windows, Instant) {
-        let (mut windows, began) = (Windows::default(), Instant::now());
+        let mut windows = Windows::default();
+        let began = Instant::now();
         for second in (0..=seconds).step_by(2) {
             windows.mark(
                 began + SECOND * u32::try_from(second).unwrap(),

@@ -68,7 +68,8 @@ impl ExtraInstances {
     }
 
     pub(crate) fn note_failure(&mut self, now: Instant) {
-        (self.count, self.failed_at) = (self.count.saturating_sub(1), Some(now));
+        self.count = self.count.saturating_sub(1);
+        self.failed_at = Some(now);
     }
 
     /// Changes the count as the use asks for, up to `most`.

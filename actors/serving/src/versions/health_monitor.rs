@@ -42,7 +42,8 @@ pub(crate) async fn run(local: Arc<LocalVersions>, probe_interval: Duration) {
     let all_ids = || local.all().into_iter().map(|(id, _)| id).collect::<Vec<_>>();
     // An earlier run of this task may have been watching any version.
     let mut called = all_ids();
-    let (mut waiting_for_turn, mut last_turn) = (Vec::new(), Instant::now());
+    let mut waiting_for_turn = Vec::new();
+    let mut last_turn = Instant::now();
     loop {
         let now = Instant::now();
         patients.retain(|id, patient| {
@@ -79,7 +80,8 @@ pub(crate) async fn run(local: Arc<LocalVersions>, probe_interval: Duration) {
 impl Monitored {
     /// If this returns false, the next request or failure of the version calls the monitor.
     fn needs_another_look(&self) -> bool {
-        let (version, liveness) = (&self.version, self.version.liveness());
+        let version = &self.version;
+        let liveness = self.version.liveness();
         let is_busy = self.probe.is_some() || version.in_flight() > 0;
         liveness.watch_signal.needs_check(is_busy || liveness.is_suspect() || !version.is_healthy())
     }

@@ -111,8 +111,8 @@ impl LoadedVersion {
     pub(crate) fn categories(&self) -> ModelCategoriesResponse {
         const BYTES_MAX: usize = 1 << 20;
         let rules = &self.version.plan.input_rules;
-        let (mut found, mut room) =
-            (ModelCategoriesResponse { takes_gaps: rules.is_table, ..Default::default() }, BYTES_MAX);
+        let mut found = ModelCategoriesResponse { takes_gaps: rules.is_table, ..Default::default() };
+        let mut room = BYTES_MAX;
         for (place, known) in &rules.categories {
             let Some(name) = self.version.effective.inputs.get(*place).map(|input| input.name.clone()) else {
                 continue;
@@ -313,7 +313,8 @@ impl LoadedVersion {
         let is_healthy = problem.is_none();
         let changed = self.version.liveness.set_problem(problem.clone());
         self.version.metrics.healthy.set(i64::from(is_healthy));
-        let (model, version) = (&self.key.model, &self.key.ordinal);
+        let model = &self.key.model;
+        let version = &self.key.ordinal;
         match problem {
             _ if !changed => {}
             Some(reason) => {

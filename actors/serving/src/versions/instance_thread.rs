@@ -56,7 +56,8 @@ impl InstanceThread {
         session: Option<ModelSession>,
         actor: ActorRef<InstanceMessage>,
     ) -> ort::Result<Arc<Self>> {
-        let (slot, threads) = (RunSlot::new()?, AtomicUsize::new(0));
+        let slot = RunSlot::new()?;
+        let threads = AtomicUsize::new(0);
         version.live_workers.fetch_add(1, Relaxed);
         let instance = Arc::new(Self { version, life, slot, actor, session: Mutex::default(), threads });
         if !session.is_some_and(|session| instance.park(instance.adopt(session))) {

@@ -98,7 +98,8 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
             .push("maxRunTime is shorter than the service's timeout, and ends its calls first".to_owned());
     }
     let on_a_core = local_session(&plan, &session, device);
-    let (best, short) = (times.best(), times.best_short());
+    let best = times.best();
+    let short = times.best_short();
     let notice = if plan.batching() {
         declared_batching::notice(session.may_mix_rows(), &plan.settings)
     } else {
@@ -121,7 +122,8 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
         on_gpu: !adapts_to_load,
     };
     let mode = choose(&plan.settings, facts);
-    (plan.process_bytes, plan.native_bytes) = (session.process_bytes().unwrap_or(0), session.native_bytes());
+    plan.process_bytes = session.process_bytes().unwrap_or(0);
+    plan.native_bytes = session.native_bytes();
     if on_a_core.is_none() && (!device.is_gpu() || plan.kind.needs_python()) {
         plan.copies = plan.instances_in_all() + if matches!(mode, Mode::Local) { plan.cores } else { 0 };
     }
@@ -184,7 +186,8 @@ pub(super) fn open_for_lane(plan: &VersionPlan, max_batch: usize) -> Result<Mode
 
 /// Checks that the file is the one from which the signature was read.
 fn check_names(plan: &VersionPlan, session: &ModelSession) -> Result<(), String> {
-    let (declared, registered) = (session.declared(), plan.signature.native());
+    let declared = session.declared();
+    let registered = plan.signature.native();
     let inputs = declared.inputs.iter().map(|spec| (&spec.name, spec.data_type));
     let same_inputs = inputs.eq(registered.inputs.iter().map(|spec| (&spec.name, spec.data_type)));
     let same_outputs = declared.outputs.iter().map(|spec| &spec.name).eq(plan

@@ -128,7 +128,8 @@ impl VersionPlan {
     pub(crate) fn open(&self, options: &SessionOptions) -> Result<ModelSession, String> {
         ModelSession::open(&self.runtime, &self.file, options).map_err(|error| match error {
             LoadError::Code(reason) if reason.has_quotation() => {
-                let (model, version) = (&self.key.model, self.key.ordinal.get());
+                let model = &self.key.model;
+                let version = self.key.ordinal.get();
                 tracing::warn!(%model, version, error = reason.with_quotation(), "a model has failed to load");
                 reason.pointing_to_log()
             }
@@ -442,7 +443,8 @@ impl ServedVersion {
             }
             (None, None) => self.plan.input_rules.check(self.model(), &self.effective, request)?,
         };
-        let (request, check) = (Arc::new(checked), run.arrived.elapsed());
+        let request = Arc::new(checked);
+        let check = run.arrived.elapsed();
         Ok(Arrival { request, check, terms, deadline: run.deadline, for_service, kind })
     }
 

@@ -86,8 +86,9 @@ impl ServedVersion {
     ) -> Result<TimedResponse, InferError> {
         let lost = || InferError::Internal(format!("the request to model '{}' had no parts", self.model()));
         let sum = |of: fn(&TimedResponse) -> Duration| answers.iter().map(of).sum::<Duration>();
-        let (compute_input, compute_infer, compute_output) =
-            (sum(|part| part.compute_input), sum(|part| part.compute_infer), sum(|part| part.compute_output));
+        let compute_input = sum(|part| part.compute_input);
+        let compute_infer = sum(|part| part.compute_infer);
+        let compute_output = sum(|part| part.compute_output);
         let batch_rows = answers.iter().map(|part| part.batch_rows).max().unwrap_or(0);
         let queue = answers.first().map(|first| first.queue).ok_or_else(lost)?;
         let mut responses = Vec::with_capacity(answers.len());

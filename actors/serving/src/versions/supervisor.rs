@@ -103,7 +103,8 @@ impl Actor for InferenceSupervisor {
     ) -> Result<Self::State, ActorProcessingErr> {
         let SupervisorArguments { runtime, metrics, queue_defaults, table, cores, vital } = arguments;
         freed_memory::map_large_blocks();
-        let (versions, loading) = (HashMap::new(), HashMap::new());
+        let versions = HashMap::new();
+        let loading = HashMap::new();
         Ok(SupervisorState {
             runtime,
             metrics,

@@ -169,13 +169,15 @@ impl VersionState {
             tokio::task::spawn_blocking(open).await
         };
         let Opened { plan, session, device, max_batch, run_cost, lanes, one_row, example } = opened??;
-        let (mut devices, instances) = (plan.devices()?, plan.instances_in_all());
+        let mut devices = plan.devices()?;
+        let instances = plan.instances_in_all();
         // The first instance gets the open session.
         devices.sort_by_key(|other| *other != device);
         let sample = session.sample();
         let correction = session.correction().map(str::to_owned);
         let mode = if lanes.is_some() { Mode::Local } else { Mode::Dedicated };
-        let (max_bytes, metrics) = (session.shared_bytes_max(), metrics.of_version(&key));
+        let max_bytes = session.shared_bytes_max();
+        let metrics = metrics.of_version(&key);
         let version = Arc::new(ServedVersion::new(plan, max_batch, run_cost, max_bytes, metrics, lanes));
         if let Some(lanes) = &version.lanes {
             let myself = myself.clone();
@@ -242,10 +244,13 @@ impl VersionState {
             self.finish_draining(myself);
             return;
         }
-        let (device, failures) = (life.device, self.failures.entry(life.device).or_default());
-        let (had_begun, last_answer) = (life.is_working.load(Relaxed), version.liveness.ages.last_success());
+        let device = life.device;
+        let failures = self.failures.entry(life.device).or_default();
+        let had_begun = life.is_working.load(Relaxed);
+        let last_answer = version.liveness.ages.last_success();
         failures.record(had_begun, life.ended_by_itself(), Instant::now(), last_answer);
-        let (is_broken, fruitless_restarts) = (failures.is_broken, failures.fruitless_restarts);
+        let is_broken = failures.is_broken;
+        let fruitless_restarts = failures.fruitless_restarts;
         if is_broken && !self.has_another_device(version, device) {
             let reason = format!(
                 "version {} of model '{}' cannot be kept running: {}",

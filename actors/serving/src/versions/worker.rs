@@ -67,7 +67,8 @@ impl BatchWorker<'_> {
     /// Runs batches for as long as there are any. Blocks.
     pub(crate) fn work(&mut self) -> StopReason {
         let queue = &self.version.queue;
-        let (mut idle_max, mut has_run_requests) = (IDLE_MAX, false);
+        let mut idle_max = IDLE_MAX;
+        let mut has_run_requests = false;
         loop {
             let limits = self.version.batch_limits();
             let jobs = match queue.take_within(limits, idle_max, || self.slot.is_closed()) {

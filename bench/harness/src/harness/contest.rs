@@ -268,13 +268,15 @@ impl Bench {
         const SLOWER_IN_A_ROW: usize = 2;
         const BATCH_MAX: usize = 4_096;
         let probe = self.pace.duration / 4;
-        let (mut best, mut slower) = ((0.0, 1), 0);
+        let mut best = (0.0, 1);
+        let mut slower = 0;
         let mut batch = 1;
         while slower < SLOWER_IN_A_ROW && batch <= BATCH_MAX {
             let rows_per_second = self.raw(model, self.cores(), batch, probe)?.rows_per_second;
             slower += 1;
             if rows_per_second > best.0 {
-                (best, slower) = ((rows_per_second, batch), 0);
+                best = (rows_per_second, batch);
+                slower = 0;
             }
             batch *= 2;
         }

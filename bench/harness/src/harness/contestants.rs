@@ -124,7 +124,8 @@ impl<'a> Starling<'a> {
             LoadProtocol::Grpc => node.grpc(),
             LoadProtocol::Rest | LoadProtocol::RestBinary => node.rest(),
         };
-        let (server, version) = (server.to_string(), String::new());
+        let server = server.to_string();
+        let version = String::new();
         ServedModel { server, protocol, model: model.to_owned(), version, access: ServerAccess::default() }
     }
 

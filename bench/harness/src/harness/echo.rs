@@ -52,10 +52,12 @@ fn under_tls(
     let mut config =
         builder.with_no_client_auth().with_single_cert(chain, PrivateKeyDer::from_pem_file(key)?)?;
     config.alpn_protocols = vec![b"h2".to_vec()];
-    let (acceptor, (sender, incoming)) = (TlsAcceptor::from(Arc::new(config)), mpsc::channel(WORKERS));
+    let acceptor = TlsAcceptor::from(Arc::new(config));
+    let (sender, incoming) = mpsc::channel(WORKERS);
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let (acceptor, sender) = (acceptor.clone(), sender.clone());
+            let acceptor = acceptor.clone();
+            let sender = sender.clone();
             tokio::spawn(async move {
                 if stream.set_nodelay(true).is_ok()
                     && let Ok(stream) = acceptor.accept(stream).await

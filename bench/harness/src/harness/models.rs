@@ -66,8 +66,10 @@ fn mlp(seed: u64, widths: &[usize]) -> Vec<u8> {
     let mut chain = Chain::default();
     let layers = widths.len() - 1;
     for (layer, ends) in widths.windows(2).enumerate() {
-        let (from, to) = (ends[0], ends[1]);
-        let (matrix, bias) = (format!("w{layer}"), format!("b{layer}"));
+        let from = ends[0];
+        let to = ends[1];
+        let matrix = format!("w{layer}");
+        let bias = format!("b{layer}");
         chain.weight(&matrix, &[from, to], &uniform(&mut random, from, from * to));
         chain.weight(&bias, &[to], &uniform(&mut random, from, to));
         chain.then("Gemm", &[&matrix, &bias]);

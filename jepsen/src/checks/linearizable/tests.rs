@@ -120,7 +120,9 @@ fn search(pending: &[&Operation], (epoch, value): (u64, u32), named_epochs: &[u6
 /// Runs six overlapping operations on a correct register, and then falsifies up to two of them. Also returns
 /// the epochs that the register has had.
 fn random_history(random: &mut StdRng, names_found_epochs: bool) -> (Vec<Operation>, Vec<u64>) {
-    let (mut states, mut acknowledged, mut operations) = (vec![INITIAL], vec![INITIAL.0], Vec::new());
+    let mut states = vec![INITIAL];
+    let mut acknowledged = vec![INITIAL.0];
+    let mut operations = Vec::new();
     for step in 1..=6_u32 {
         let now = 40 + u64::from(step) * 10;
         let times = (now - random.random_range(0..25), now + random.random_range(0..25));
@@ -153,7 +155,8 @@ fn random_history(random: &mut StdRng, names_found_epochs: bool) -> (Vec<Operati
             (true, CallResult::Value { .. }) => target.answer = CallResult::Value { epoch, value },
             (true, CallResult::OtherEpoch) if names_found_epochs => target.found_epoch = Some(epoch),
             (true, CallResult::Unknown) => {
-                (target.answer, target.returned_ns) = (CallResult::Refused, Some(200))
+                target.answer = CallResult::Refused;
+                target.returned_ns = Some(200);
             }
             _ => {
                 target.called_ns = random.random_range(20..120);

@@ -183,7 +183,8 @@ impl Extended for Vec<Measure> {
 
     fn grown(mut self, more: Option<HeldAgainst>) -> Self {
         for (measure, (threshold, alpha)) in self.iter_mut().zip(more.unwrap_or_default()) {
-            (measure.threshold, measure.alpha) = (threshold, alpha);
+            measure.threshold = threshold;
+            measure.alpha = alpha;
         }
         self
     }
@@ -257,7 +258,8 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
         .collect();
     let contracts: Vec<_> = state.models.iter().flat_map(|model| contracts(model)).collect();
     let handovers = &state.members.handovers;
-    let (stamps, losses) = (Vec::from_iter(handovers.stamps()), Vec::from_iter(handovers.losses()));
+    let stamps = Vec::from_iter(handovers.stamps());
+    let losses = Vec::from_iter(handovers.losses());
     let logging = Vec::from_iter(handovers.logging_since());
 
     vec![
@@ -298,7 +300,10 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
 pub(super) fn add_parts(state: &mut State, found: &mut PartReader<'_>) -> Result<(), CodecError> {
     if found.version >= 3 {
         for (model, rules, shadows) in found.next_of_state::<Vec<_>>()? {
-            change_route(state, model, |route| (route.rules, route.shadows) = (rules, shadows))?;
+            change_route(state, model, |route| {
+                route.rules = rules;
+                route.shadows = shadows;
+            })?;
         }
     }
     if found.version >= 4 {
@@ -507,11 +512,13 @@ impl MoreOfRollout {
     fn of(live: &Rollout) -> Option<Self> {
         let cells = live.learning.cells().filter(|(cell, _)| cell.metric != PRIMARY);
         let cells: Vec<_> = cells.map(|(cell, totals)| (cell.metric, *cell, *totals)).collect();
-        let (spec, held_against) = (live.spec.more(), live.evidence.more());
+        let spec = live.spec.more();
+        let held_against = live.evidence.more();
         if spec.is_none() && live.quarantined.is_empty() && held_against.is_none() && cells.is_empty() {
             return None;
         }
-        let (name, quarantined) = (live.name.clone(), live.quarantined.clone());
+        let name = live.name.clone();
+        let quarantined = live.quarantined.clone();
         Some(Self { name, spec, quarantined, held_against: held_against.unwrap_or_default(), cells })
     }
 

@@ -55,9 +55,11 @@ fn varints(live: &RangeSet) -> Vec<u8> {
 
 fn runs(mut rest: &[u8]) -> Result<RangeSet, CodecError> {
     let damaged = || CodecError::Damaged { what: "runs", reason: "no run begins here".to_owned() };
-    let (mut runs, mut next) = (RangeSet::default(), 0_u64);
+    let mut runs = RangeSet::default();
+    let mut next = 0_u64;
     while !rest.is_empty() {
-        let (gap, more) = (take_varint(&mut rest), take_varint(&mut rest));
+        let gap = take_varint(&mut rest);
+        let more = take_varint(&mut rest);
         let first = gap.and_then(|gap| next.checked_add(gap)).ok_or_else(damaged)?;
         let last = more.and_then(|more| first.checked_add(more)).ok_or_else(damaged)?;
         if !runs.push(first, last) {

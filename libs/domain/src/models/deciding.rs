@@ -76,7 +76,9 @@ pub(in super::super) fn decide(state: &State, command: &ModelCommand) -> Result<
                 return Ok(vec![]);
             }
             require_small_origin(origin)?;
-            let (model, ordinal, origin) = (model.clone(), *ordinal, origin.clone());
+            let model = model.clone();
+            let ordinal = *ordinal;
+            let origin = origin.clone();
             Ok(vec![Event::Model(ModelEvent::OriginSet { model, ordinal, origin })])
         }
         ModelCommand::SetSize { model, ordinal, process_bytes } => {
@@ -208,7 +210,9 @@ fn with_packages(mut events: Vec<Event>, packages: Option<&str>) -> Result<Vec<E
             let what = "the size of the list of packages in bytes".into();
             return Err(Rejection::LimitReached { what, limit: PACKAGES_BYTES_MAX as u64 });
         }
-        let (model, ordinal, packages) = (model.clone(), *ordinal, packages.to_owned());
+        let model = model.clone();
+        let ordinal = *ordinal;
+        let packages = packages.to_owned();
         events.push(Event::Model(ModelEvent::PackagesSet { model, ordinal, packages }));
     }
     Ok(events)

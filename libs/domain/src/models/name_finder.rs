@@ -21,7 +21,9 @@ impl<'a, T> NameFinder<'a, T> {
     }
 
     pub fn position(&self, name: &str) -> Option<usize> {
-        let (items, name_of, next) = (self.items, self.name_of, self.next.get());
+        let items = self.items;
+        let name_of = self.name_of;
+        let next = self.next.get();
         let place = if items.get(next).is_some_and(|item| name_of(item) == name) {
             next
         } else if items.len() <= SEARCHES_MAX || self.searches.get() < SEARCHES_MAX {

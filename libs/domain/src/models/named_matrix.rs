@@ -123,7 +123,8 @@ impl Signature {
 
     /// Returns the name of a matrix that both versions accept, but with different meanings of its columns.
     pub fn reordered_matrix(&self, other: &Self) -> Option<&str> {
-        let (ours, theirs) = (self.matrix.as_ref()?, other.matrix.as_ref()?);
+        let ours = self.matrix.as_ref()?;
+        let theirs = other.matrix.as_ref()?;
         let is_reordered = ours.is(&theirs.input.name, &theirs.input.shape) && ours.columns != theirs.columns;
         is_reordered.then_some(&ours.input.name)
     }

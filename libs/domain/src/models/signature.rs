@@ -61,7 +61,8 @@ pub(super) fn require_small_signature(signature: &Signature, level: FeatureLevel
     let limit = |what: &str, limit: usize| {
         Err(Rejection::LimitReached { what: what.to_owned(), limit: limit as u64 })
     };
-    let (by_column, by_matrix) = (signature.by_column(), signature.by_matrix());
+    let by_column = signature.by_column();
+    let by_matrix = signature.by_matrix();
     let (inputs, outputs) = if level >= WIDE_MODELS_SINCE {
         (
             ("the number of inputs or named features of a version", INPUTS_MAX),

@@ -160,7 +160,8 @@ fn owns_all(model: &Model, route: &Route, spec: &RolloutSpec) -> Result<(), Prob
 
 /// Checks everything in a plan that does not depend on its model. Returns the path of the wrong field.
 pub fn check_plan(spec: &RolloutSpec) -> Result<(), (String, SpecProblem)> {
-    let (name, next_ordinal) = (spec.model.clone(), Ordinal::default());
+    let name = spec.model.clone();
+    let next_ordinal = Ordinal::default();
     let model = Model { id: 0, name, next_ordinal, replicas: 0, idle_millis: 0, versions: OrdMap::new() };
     check(&model, spec, EVENT_GUARDRAILS_SINCE)
 }
@@ -294,7 +295,8 @@ fn check_signature(
 ) -> Result<(), Problem> {
     let Some((old, new)) = model.versions.get(&stable).zip(model.versions.get(&to)) else { return Ok(()) };
     let Some(tensor) = conflict_at(level, old, new) else { return Ok(()) };
-    let (version, stable) = (label(model, to), label(model, stable));
+    let version = label(model, to);
+    let stable = label(model, stable);
     Err((field.to_owned(), SpecProblem::OtherSignature { version, stable, tensor }))
 }
 
@@ -303,7 +305,8 @@ fn check_signature(
 /// type or other shapes.
 pub fn first_difference(old: &Signature, new: &Signature) -> Option<String> {
     let (old, new) = old.in_common_form(new);
-    let (old_inputs, new_inputs) = (old.input_finder(), new.input_finder());
+    let old_inputs = old.input_finder();
+    let new_inputs = new.input_finder();
     for input in &new.inputs {
         let Some(before) = old_inputs.get(&input.name) else {
             if input.optional {
@@ -395,7 +398,8 @@ fn check_validation(path: &str, validation: &Validation) -> Result<(), Problem> 
 fn check_conditions(path: &str, conditions: &[Condition]) -> Result<(), Problem> {
     match rules::too_large(conditions) {
         Some((_, max)) => {
-            let (found, max) = (conditions.len() as u64, max as u64);
+            let found = conditions.len() as u64;
+            let max = max as u64;
             Err((path.to_owned(), SpecProblem::TooMany { found, max }))
         }
         None => Ok(()),
@@ -418,7 +422,8 @@ fn check_gates(path: &str, spec: &RolloutSpec, gates: &[Gate]) -> Result<(), Pro
             in_range(&format!("{path}[{index}].minLabels"), gate.min_samples, 20, QUALITY_LABELS_MAX)?;
         }
         if let Some(what) = nothing_to_look_at(&gate.test, &spec.strategy) {
-            let (strategy, what) = (spec.strategy_name().to_owned(), what.to_owned());
+            let strategy = spec.strategy_name().to_owned();
+            let what = what.to_owned();
             return Err((format!("{path}[{index}]"), SpecProblem::NothingToLookAt { strategy, what }));
         }
     }
@@ -447,7 +452,8 @@ fn check_reward(path: &str, reward: &Reward) -> Result<(), Problem> {
     at_most(&format!("{path}.labels"), reward.labels.len(), LABELS_MAX)?;
     match reward.kind {
         RewardKind::Bounded { floor, ceiling } if floor >= ceiling => {
-            let (found, min) = (ceiling.0, floor.0.saturating_add(1));
+            let found = ceiling.0;
+            let min = floor.0.saturating_add(1);
             Err((format!("{path}.ceiling"), SpecProblem::OutOfRange { found, min, max: i64::MAX }))
         }
         _ => Ok(()),
@@ -476,7 +482,8 @@ fn check_units_are_told_apart(path: &str, metric: &Reward) -> Result<(), Problem
     if metric.missing.is_none() {
         return Ok(());
     }
-    let (strategy, what) = ("abTest".to_owned(), "count of decisions by unit".to_owned());
+    let strategy = "abTest".to_owned();
+    let what = "count of decisions by unit".to_owned();
     Err((format!("{path}.missing"), SpecProblem::NothingToLookAt { strategy, what }))
 }
 

@@ -264,7 +264,9 @@ fn publish(state: &State, step: &StepHeader, weights: &Weights) -> DecideResult 
         return Err(Rejection::WeightsDoNotSum { model: rollout.spec.model.clone(), sum_ppm });
     }
     require_floor(rollout, bandit, &weights)?;
-    let (name, why, evidence) = (step.name.clone(), shortened(&step.why), bounded(&step.evidence));
+    let name = step.name.clone();
+    let why = shortened(&step.why);
+    let evidence = bounded(&step.evidence);
     Ok(event(RolloutEvent::RolloutPublished { name, weights, why, evidence }))
 }
 
@@ -353,7 +355,8 @@ pub(super) fn unfinished<'a>(state: &'a State, name: &RolloutName) -> Result<&'a
 
 pub(super) fn rollout_of_step<'a>(state: &'a State, step: &StepHeader) -> Result<&'a Rollout, Rejection> {
     let rollout = unfinished(state, &step.name)?;
-    let (expected, found) = (step.expected_revision, rollout.revision);
+    let expected = step.expected_revision;
+    let found = rollout.revision;
     if expected != found {
         return Err(Rejection::RevisionMismatch { rollout: step.name.clone(), expected, found });
     }
@@ -419,7 +422,9 @@ fn require_floor(rollout: &Rollout, bandit: &Bandit, weights: &Weights) -> Resul
             (bandit.floor.get(), PartsPerMillion::WHOLE.get())
         };
         if !(min..=max).contains(&found) {
-            let (found, min, max) = (found.into(), min.into(), max.into());
+            let found = found.into();
+            let min = min.into();
+            let max = max.into();
             return Err(Rejection::InvalidRollout {
                 rollout: rollout.name.clone(),
                 field: format!("weights.{}", arm.name),
@@ -462,7 +467,8 @@ fn last_stage_over(state: &State, rollout: &Rollout, why: &str, evidence: &[Meas
 
 /// Retires blue, which was kept loaded for long enough, unless a rule or a shadow needs it.
 fn retire_blue(state: &State, rollout: &Rollout) -> Option<Event> {
-    let (model, blue) = (&rollout.spec.model, rollout.stable());
+    let model = &rollout.spec.model;
+    let blue = rollout.stable();
     let is_ready = |version: &Arc<Version>| version.phase == Phase::Ready;
     let version = state.models.get(model.as_str())?.versions.get(&blue).filter(|blue| is_ready(blue))?;
     let is_needed = state.routes.get(model.as_str())?.names_beside_weights(blue);
@@ -482,7 +488,9 @@ fn whole(ordinal: Ordinal) -> Weights {
 }
 
 fn advanced(name: &RolloutName, stage: u32, weights: Weights, why: &str, evidence: &[Measure]) -> Vec<Event> {
-    let (name, why, evidence) = (name.clone(), shortened(why), bounded(evidence));
+    let name = name.clone();
+    let why = shortened(why);
+    let evidence = bounded(evidence);
     event(RolloutEvent::RolloutAdvanced { name, stage, weights, why, evidence })
 }
 
@@ -493,7 +501,9 @@ fn finished(
     why: &str,
     evidence: &[Measure],
 ) -> Vec<Event> {
-    let (name, why, evidence) = (name.clone(), shortened(why), bounded(evidence));
+    let name = name.clone();
+    let why = shortened(why);
+    let evidence = bounded(evidence);
     event(RolloutEvent::RolloutFinished { name, ending, weights, why, evidence })
 }
 

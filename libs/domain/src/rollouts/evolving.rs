@@ -62,14 +62,17 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
             touch(state, context, name, |rollout| cut_if_moved(rollout, now, level));
         }
         RolloutEvent::RolloutFinished { name, ending, weights, why, evidence } => {
-            let (now, by_decision) = (state.cluster.log_time, is_by_decision(state));
+            let now = state.cluster.log_time;
+            let by_decision = is_by_decision(state);
             touch(state, context, name, |rollout| {
                 if by_decision {
                     let apart = if rollout.is_clustered() { 0 } else { SLICES_AFTER_END };
                     let present = rollout.slice_of(now);
                     rollout.learning.merge_until(present.saturating_sub(apart));
                 }
-                let (ending, why, at) = (*ending, why.clone(), context.wall_time);
+                let ending = *ending;
+                let why = why.clone();
+                let at = context.wall_time;
                 rollout.phase = RolloutPhase::Finished { ending, why, at };
                 rollout.after.clone_from(weights);
                 rollout.evidence.clone_from(evidence);
@@ -102,7 +105,8 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
             reweigh(state, context, name, weights);
         }
         RolloutEvent::RolloutLearningDropped { name, first_slice, last_slice, rewards: _ } => {
-            let (now, by_decision) = (state.cluster.log_time, is_by_decision(state));
+            let now = state.cluster.log_time;
+            let by_decision = is_by_decision(state);
             touch(state, context, name, |rollout| {
                 if by_decision && *last_slice >= rollout.slice_of(now) {
                     // Without the cut, rewards that are taken back later in the present slice would reduce
@@ -153,8 +157,11 @@ fn note_ending(state: &mut State, context: &EntryContext, name: &RolloutName, en
 pub(in super::super) fn epoch_began(state: &mut State, model: &ModelName) {
     let Some(owner) = state.rollouts.owner_of(model) else { return };
     let Some(route) = state.routes.get(model.as_str()) else { return };
-    let (epoch, table, weights) = (route.epoch, Arc::new(route.table.clone()), route.weights.clone());
-    let (name, since) = (owner.name.clone(), state.cluster.log_time);
+    let epoch = route.epoch;
+    let table = Arc::new(route.table.clone());
+    let weights = route.weights.clone();
+    let name = owner.name.clone();
+    let since = state.cluster.log_time;
     state.rollouts.update(&name, |rollout| {
         let stratum = stratum_of(rollout, weights);
         let epochs = Arc::make_mut(&mut rollout.epochs);
@@ -213,7 +220,8 @@ fn start(
 /// the experiment.
 fn enter_stage(state: &mut State, context: &EntryContext, name: &RolloutName, weights: &Weights) {
     let Some(rollout) = state.rollouts.get(name.as_str()) else { return };
-    let (model, has_arms) = (rollout.spec.model.clone(), !rollout.spec.arms().is_empty());
+    let model = rollout.spec.model.clone();
+    let has_arms = !rollout.spec.arms().is_empty();
     if has_arms || !fence::holds_back(state, &model, weights) {
         return reweigh(state, context, name, weights);
     }
@@ -225,7 +233,8 @@ fn enter_stage(state: &mut State, context: &EntryContext, name: &RolloutName, we
 /// Called when prepared weights come into force. The time of their stage begins now.
 pub(in super::super) fn stage_in_force(state: &mut State, context: &EntryContext, model: &ModelName) {
     let Some(owner) = state.rollouts.owner_of(model) else { return };
-    let (name, now) = (owner.name.clone(), state.cluster.log_time);
+    let name = owner.name.clone();
+    let now = state.cluster.log_time;
     touch(state, context, &name, |rollout| {
         rollout.stage_since = now;
         if let RolloutPhase::Paused { since, .. } = &mut rollout.phase {
@@ -284,7 +293,8 @@ fn is_by_decision(state: &State) -> bool {
 /// Adds rewards to their rollouts. Rewards for forgotten runs or epochs are ignored: their sender has already
 /// refused them with the reason, or did not know yet.
 fn credit(state: &mut State, sums: &[RewardSum]) {
-    let (now, by_decision) = (state.cluster.log_time, is_by_decision(state));
+    let now = state.cluster.log_time;
+    let by_decision = is_by_decision(state);
     for sums in sums.chunk_by(|one, next| one.rollout == next.rollout) {
         let Some(name) = sums.first().map(|sum| &sum.rollout) else { continue };
         state.rollouts.update(name, |rollout| {

@@ -509,7 +509,8 @@ impl Rollouts {
     /// Copies the rollout before the change only if another holder still uses it.
     fn update(&mut self, name: &RolloutName, change: impl FnOnce(&mut Rollout)) {
         let Some(shared) = self.by_name.get_mut(name) else { return };
-        let (was_over, revision) = (shared.is_over(), shared.revision);
+        let was_over = shared.is_over();
+        let revision = shared.revision;
         let rollout = Arc::make_mut(shared);
         change(rollout);
         if !rollout.is_over() {

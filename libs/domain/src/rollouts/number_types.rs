@@ -49,7 +49,8 @@ pub fn with_open_classes(signature: &Signature, classes: [&[OutputClasses]; 2]) 
 /// Like [`first_conflict`], but accepts a wider numeric input, and a float output of another width.
 fn first_type_conflict(old: &Signature, new: &Signature) -> Option<String> {
     let (old, new) = old.in_common_form(new);
-    let (old_inputs, mut new) = (old.input_finder(), new.into_owned());
+    let old_inputs = old.input_finder();
+    let mut new = new.into_owned();
     for input in &mut new.inputs {
         let before = old_inputs.get(&input.name).filter(|before| is_wider(input.data_type, before.data_type));
         input.data_type = before.map_or(input.data_type, |before| before.data_type);

@@ -186,7 +186,8 @@ pub(super) fn decide(state: &State, command: &FenceCommand) -> Result<Vec<Event>
         FenceCommand::Activate { model, prepared_at, witnesses } => {
             let prepared = fence_of(state, model).and_then(|fence| fence.prepared.as_ref());
             prepared.filter(|prepared| prepared.at == *prepared_at).map(|prepared| {
-                let (weights, witnesses) = (prepared.weights.clone(), witnesses.clone());
+                let weights = prepared.weights.clone();
+                let witnesses = witnesses.clone();
                 FenceEvent::RouteActivated { model: model.clone(), weights, witnesses }
             })
         }

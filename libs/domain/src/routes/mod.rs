@@ -290,7 +290,8 @@ pub(crate) fn resolve(model: &Model, wanted: &VersionRef, to_be_asked: bool) -> 
         version: wanted.to_string(),
     })?;
     if to_be_asked && version.phase != Phase::Ready {
-        let (model, label) = (model.name.clone(), version.label.clone());
+        let model = model.name.clone();
+        let label = version.label.clone();
         return Err(Rejection::VersionNotReady { model, label });
     }
     Ok(version.ordinal)
@@ -320,7 +321,8 @@ pub(super) fn evolve(state: &mut State, context: &EntryContext, event: &RouteEve
         RouteEvent::RouteSet { model, weights } => set_weights(state, epoch, model, weights),
         RouteEvent::RouteConfigured { model, rules, shadows } => {
             let Some(route) = state.routes.get(model.as_str()) else { return };
-            let (rules, shadows) = (rules.clone(), shadows.clone());
+            let rules = rules.clone();
+            let shadows = shadows.clone();
             let route = Route { epoch, rules, shadows, ..Route::clone(route) };
             state.routes.insert(model.clone(), route);
             rollouts::epoch_began(state, model);

@@ -189,7 +189,8 @@ fn another_policy_has_to_be_heard_of_by_all() {
 #[test]
 fn fences_wait_until_every_member_can_read_them() {
     let mut log = Log::for_rollouts();
-    let (needed, current) = (FeatureLevel::new(6), FeatureLevel::new(5));
+    let needed = FeatureLevel::new(6);
+    let current = FeatureLevel::new(5);
     let refused = log.refuse(set("digits", Some(WhenCutOff::Freeze)));
     assert_eq!(refused, Rejection::FeatureNotEnabled { needed, current });
 }

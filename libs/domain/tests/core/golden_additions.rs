@@ -70,7 +70,8 @@ fn cautious_bandit() -> TestPlan {
 
 /// Evidence with a threshold and a level, with one of them, and with neither.
 fn evidence() -> Vec<Measure> {
-    let (threshold, alpha) = (Some(Micro(10_000)), Some(ppm(50_000)));
+    let threshold = Some(Micro(10_000));
+    let alpha = Some(ppm(50_000));
     vec![
         Measure { threshold, alpha, ..plans::evidence() },
         Measure { threshold: Some(Micro(-1)), ..plans::evidence() },
@@ -127,7 +128,9 @@ pub fn events() -> Vec<(String, Event)> {
             RolloutEvent::RolloutStarted { name: name(), spec: resolved(&plan), weights: weights() };
         (format!("event-8701-v2{suffix}"), started)
     });
-    let (name, weights, why) = (name, weights, || "numbers".to_owned());
+    let name = name;
+    let weights = weights;
+    let why = || "numbers".to_owned();
     let advanced = RolloutEvent::RolloutAdvanced {
         name: name(),
         stage: 2,

@@ -49,13 +49,17 @@ fn sums_of_metrics() -> Vec<RewardSum> {
 }
 
 pub fn commands() -> Vec<(String, Command)> {
-    let (node, sums, credits) = (NodeId::new(1_003), sums_of_metrics(), credits(1_003, 1_001));
+    let node = NodeId::new(1_003);
+    let sums = sums_of_metrics();
+    let credits = credits(1_003, 1_001);
     let delta = FeedbackDelta { node, sequence: 9, sums, credits };
     vec![("command-070e-v3".to_owned(), Command::Rollout(RolloutCommand::RecordFeedback(delta)))]
 }
 
 pub fn events() -> Vec<(String, Event)> {
-    let (node, sums, credits) = (NodeId::new(1_003), sums_of_metrics(), credits(1_003, 1_001));
+    let node = NodeId::new(1_003);
+    let sums = sums_of_metrics();
+    let credits = credits(1_003, 1_001);
     let recorded = RolloutEvent::FeedbackRecorded {
         node,
         sequence: 9,
@@ -73,7 +77,8 @@ pub fn full_state(before: State) -> State {
         log.accept(join(uuid, 6));
     }
     let members: Vec<u64> = log.state.members.iter().map(|member| member.node_id.get()).collect();
-    let (last, node) = (members[members.len() - 1], members[members.len() - 2]);
+    let last = members[members.len() - 1];
+    let node = members[members.len() - 2];
     log.accept(remove(last));
     log.accept(credited(node, 10, vec![], credits(node, last)));
     log.state

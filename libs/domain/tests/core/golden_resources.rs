@@ -11,13 +11,15 @@ use crate::resources::{contact, delete, detail, put, status};
 const DOCUMENT: &str = r#"{"kind":"Contact","spec":{"slack":{"url":{"env":"SLACK_URL"}}}}"#;
 
 fn statuses() -> Vec<StatusUpdate> {
-    let (uid, revision) = (LogIndex::new(17), LogIndex::new(41));
+    let uid = LogIndex::new(17);
+    let revision = LogIndex::new(41);
     vec![StatusUpdate { key: contact("ops"), uid, revision, status: r#"{"state":"ready"}"#.into() }]
 }
 
 fn details() -> Vec<DetailUpdate> {
     let of = |about: &str, is_last| {
-        let (uid, text) = (LogIndex::new(17), r#"{"state":"firing"}"#.into());
+        let uid = LogIndex::new(17);
+        let text = r#"{"state":"firing"}"#.into();
         let after = LogIndex::new(23);
         DetailUpdate { key: contact("ops"), uid, about: about.into(), after, text, is_last }
     };

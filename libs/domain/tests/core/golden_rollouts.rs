@@ -273,12 +273,14 @@ pub fn events() -> Vec<(String, Event)> {
         ("-completed", RolloutOutcome::Completed),
     ];
     let endings = endings.map(|(suffix, ending)| {
-        let (why, evidence) = ("numbers".to_owned(), measures());
+        let why = "numbers".to_owned();
+        let evidence = measures();
         let finished =
             RolloutEvent::RolloutFinished { name: name(), ending, weights: weights(), why, evidence };
         (format!("event-8707-v1{suffix}"), finished)
     });
-    let (why, evidence) = (|| "numbers".to_owned(), measures);
+    let why = || "numbers".to_owned();
+    let evidence = measures;
     let arms = vec![
         Arm { name: "old".parse().unwrap(), version: Ordinal::new(1), weight: ppm(600_000) },
         Arm { name: "new".parse().unwrap(), version: Ordinal::new(2), weight: ppm(400_000) },

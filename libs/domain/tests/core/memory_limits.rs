@@ -45,7 +45,8 @@ fn members_that_cannot_read_a_memory_limit_never_meet_one() {
     let mut log = Log::founded();
     log.accept(raise(2));
     let register = |settings| register_with("digits", Some("v1"), 1, settings, signature());
-    let (needed, current) = (FeatureLevel::new(10), FeatureLevel::new(2));
+    let needed = FeatureLevel::new(10);
+    let current = FeatureLevel::new(2);
     assert_eq!(log.refuse(register(limited())), Rejection::FeatureNotEnabled { needed, current });
     log.accept(register(VersionSettings { max_memory_bytes: None, ..limited() }));
 }

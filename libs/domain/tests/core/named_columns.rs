@@ -54,13 +54,15 @@ pub fn full_state() -> State {
 fn members_that_cannot_read_named_columns_never_meet_them() {
     let mut log = Log::founded();
     log.accept(raise(2));
-    let (needed, current) = (FeatureLevel::new(14), FeatureLevel::new(2));
+    let needed = FeatureLevel::new(14);
+    let current = FeatureLevel::new(2);
     assert_eq!(log.refuse(register()), Rejection::FeatureNotEnabled { needed, current });
 }
 
 #[test]
 fn a_version_with_names_fits_one_without_if_the_matrix_is_the_same() {
-    let (with_names, without) = (named(&["a", "b"]), unnamed(2));
+    let with_names = named(&["a", "b"]);
+    let without = unnamed(2);
     assert_eq!(first_difference(&with_names, &without), None);
     assert_eq!(first_difference(&without, &with_names), None);
     assert_eq!(first_difference(&unnamed(3), &with_names).as_deref(), Some("x"));

@@ -51,6 +51,7 @@ fn members_that_cannot_read_an_origin_never_meet_one() {
     let mut log = Log::founded();
     log.accept(raise(2));
     log.accept(register("digits", "v1", 1));
-    let (needed, current) = (FeatureLevel::new(11), FeatureLevel::new(2));
+    let needed = FeatureLevel::new(11);
+    let current = FeatureLevel::new(2);
     assert_eq!(log.refuse(set(1, origin())), Rejection::FeatureNotEnabled { needed, current });
 }

@@ -135,7 +135,8 @@ fn a_thousand_random_changes_of_four_arms_stay_below_200_intervals() {
         let mut parts = [250_000_u32; 4];
         let mut table = OwnershipTable::new(&weights(&parts));
         for _ in 0..1_000 {
-            let (from, to) = (next(4) as usize, next(4) as usize);
+            let from = next(4) as usize;
+            let to = next(4) as usize;
             let step = parts[from].min(next(20_000) as u32);
             parts[from] -= step;
             parts[to] += step;
@@ -228,7 +229,8 @@ fn only_keys_whose_version_shrinks_move_and_as_many_as_must() {
     assert_eq!((moved(&old, &new), total_variation(&before, &after)), (150_000, 150_000));
     let mut moved_keys = 0_i32;
     for number in 0..1_000_000 {
-        let (from, to) = (owner_of_key(&old, number), owner_of_key(&new, number));
+        let from = owner_of_key(&old, number);
+        let to = owner_of_key(&new, number);
         if from != to {
             assert_eq!(from, Ordinal::new(1), "the only one that shrinks");
             moved_keys += 1;

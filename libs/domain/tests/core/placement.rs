@@ -55,7 +55,8 @@ proptest! {
         let gone = all[gone.index(all.len())];
         let rest: Vec<NodeId> = all.iter().copied().filter(|node| *node != gone).collect();
         let model = model_with("digits", replicas);
-        let (before, after) = (placed_on(&model, &all), placed_on(&model, &rest));
+        let before = placed_on(&model, &all);
+        let after = placed_on(&model, &rest);
         prop_assert_eq!(before.len(), all.len().min(replicas as usize));
         let kept: Vec<NodeId> = before.iter().copied().filter(|node| *node != gone).collect();
         prop_assert_eq!(&after[..kept.len()], &kept[..], "who stays, stays, in the same order");

@@ -52,9 +52,11 @@ pub fn detail(log: &Log, name: &str, about: &str, text: Option<&str>) -> Command
 }
 
 fn detail_update(log: &Log, name: &str, about: &str, text: Option<&str>) -> DetailUpdate {
-    let (key, uid) = (contact(name), get(log, name).uid);
+    let key = contact(name);
+    let uid = get(log, name).uid;
     let after = get(log, name).details.get(about).map(|detail| detail.index).unwrap_or_default();
-    let (about, is_last) = (about.into(), text.is_none());
+    let about = about.into();
+    let is_last = text.is_none();
     DetailUpdate { key, uid, about, after, text: text.unwrap_or("over").into(), is_last }
 }
 
@@ -215,7 +217,8 @@ fn older_members_never_meet_one() {
         expected: Expected::Anything,
     };
     let refusal = log.refuse(Command::Resource(later));
-    let (needed, current) = (FeatureLevel::new(99), FEATURE_LEVEL_SUPPORTED);
+    let needed = FeatureLevel::new(99);
+    let current = FEATURE_LEVEL_SUPPORTED;
     assert_eq!(refusal, Rejection::FeatureNotEnabled { needed, current });
 }
 

@@ -14,7 +14,8 @@ fn set(ordinal: u64, process_bytes: u64) -> Command {
 }
 
 fn set_both(process_bytes: u64, shared_bytes: u64) -> Command {
-    let (model, ordinal) = (model("digits"), Ordinal::new(1));
+    let model = model("digits");
+    let ordinal = Ordinal::new(1);
     Command::Model(ModelCommand::SetMemory { model, ordinal, process_bytes, shared_bytes })
 }
 

@@ -120,7 +120,8 @@ pub fn state_with_declared_route() -> State {
 
 #[test]
 fn only_a_promotion_supersedes_a_declared_route_and_only_until_its_weights_return() {
-    let (mut log, route_to) = (at_level(17), |label| set_route("digits", &[(label, 1_000_000)]));
+    let mut log = at_level(17);
+    let route_to = |label| set_route("digits", &[(label, 1_000_000)]);
     for (command, is_superseded) in [
         (declare("1"), false),
         (route_to("v3"), false),

@@ -213,7 +213,8 @@ fn align_extras(parts: &mut [ModelInferResponse], part_rows: &[usize]) -> Result
 
 /// The positions of the missing strings of one output, in the whole answer.
 fn join_missing(parts: &[ModelInferResponse], output: usize) -> Vec<usize> {
-    let (mut positions, mut before) = (Vec::new(), 0);
+    let mut positions = Vec::new();
+    let mut before = 0;
     for output in parts.iter().filter_map(|part| part.outputs.get(output)) {
         let own = output.parameters.get(MISSING_PARAMETER).and_then(missing_positions);
         positions.extend(own.into_iter().flatten().map(|position| before + position));

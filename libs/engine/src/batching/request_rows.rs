@@ -38,7 +38,8 @@ impl Column {
         parameters: &mut Parameters,
         rows: usize,
     ) -> Option<Self> {
-        let (data_type, row_elements) = (DataType::from_name(datatype)?, element_count(shape.get(1..)?)?);
+        let data_type = DataType::from_name(datatype)?;
+        let row_elements = element_count(shape.get(1..)?)?;
         if usize::try_from(shape[0]) != Ok(rows)
             || row_elements == 0
             || !message_tensors::fits(data_type, shape, &raw)

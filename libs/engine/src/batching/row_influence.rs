@@ -175,10 +175,12 @@ fn largest_difference(data_type: DataType, one: &Bytes, other: &Bytes) -> Option
     if one == other {
         return Some(0.0);
     }
-    let (one, other) = (Elements::of(data_type, one), Elements::of(data_type, other));
+    let one = Elements::of(data_type, one);
+    let other = Elements::of(data_type, other);
     let mut largest = 0.0;
     for (one, other) in one.iter().zip(other.iter()).filter(|(one, other)| one != other) {
-        let (one, other) = (float(data_type, one)?, float(data_type, other)?);
+        let one = float(data_type, one)?;
+        let other = float(data_type, other)?;
         if one == other || (one.is_nan() && other.is_nan()) {
             continue;
         }
@@ -220,7 +222,10 @@ mod tests {
 
     #[test]
     fn another_number_of_rows_may_round_otherwise_and_other_rows_may_change_nothing() {
-        let (row, rounded, small, large) = ([1.0, 2.0], [1.0005, 2.0], [1.5, 2.0], [1.0, 22.0]);
+        let row = [1.0, 2.0];
+        let rounded = [1.0005, 2.0];
+        let small = [1.5, 2.0];
+        let large = [1.0, 22.0];
         assert_eq!(on_numbers(row, row, row), RowInfluence::Absent);
         assert_eq!(on_numbers(rounded, row, row), RowInfluence::Absent);
         assert_eq!(on_numbers(small, row, row), RowInfluence::Slight(0.005));
@@ -236,7 +241,8 @@ mod tests {
         assert_eq!(on_numbers(row, row, row), RowInfluence::Absent);
         assert_eq!(on_numbers([0.0, INFINITE], row, row), RowInfluence::Gross);
         assert_eq!(on_numbers([f32::NAN, 0.0], row, row), RowInfluence::Gross);
-        let (one, two) = (floats(&[f32::NAN; 2]), floats(&[f32::NAN; 4]));
+        let one = floats(&[f32::NAN; 2]);
+        let two = floats(&[f32::NAN; 4]);
         assert_eq!(RowInfluence::on(0, &one, &two, &two), RowInfluence::Unknown, "no number came out");
         assert_eq!(
             RowInfluence::on(1, &labels(&[4]), &labels(&[4, 4]), &labels(&[3, 4])),
@@ -260,8 +266,9 @@ mod tests {
 
     #[test]
     fn the_worst_output_counts_and_a_trial_that_shows_nothing_does_not() {
-        let (absent, unknown, slight) =
-            (RowInfluence::Absent, RowInfluence::Unknown, RowInfluence::Slight(0.01));
+        let absent = RowInfluence::Absent;
+        let unknown = RowInfluence::Unknown;
+        let slight = RowInfluence::Slight(0.01);
         assert_eq!(absent.worse(slight).worse(absent), slight);
         assert_eq!(absent.worse(unknown), unknown);
         for (made_up, sampled, both) in [

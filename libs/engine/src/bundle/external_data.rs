@@ -155,7 +155,8 @@ impl Walker<'_> {
         let mut name = String::new();
         let mut locations = Vec::new();
         self.tensor_type = 0;
-        let (mut offset, mut length) = (0_u64, 0_u64);
+        let mut offset = 0_u64;
+        let mut length = 0_u64;
         while let Some((number, field_end)) = self.next_field(end)? {
             match number {
                 TENSOR_NAME => name = self.text(field_end)?,
@@ -187,7 +188,8 @@ impl Walker<'_> {
 
     /// Reads one key and its value from the location of a tensor.
     fn entry(&mut self, end: u64) -> Result<(String, String), BundleError> {
-        let (mut key, mut value) = (String::new(), String::new());
+        let mut key = String::new();
+        let mut value = String::new();
         while let Some((number, field_end)) = self.next_field(end)? {
             match number {
                 ENTRY_KEY => key = self.text(field_end)?,

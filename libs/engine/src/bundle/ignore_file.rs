@@ -41,7 +41,8 @@ impl IgnoreRules {
     /// `name` is relative to the folder. No exception brings back a file whose folder is left out.
     pub(crate) fn leaves_out(&self, name: &Path, is_folder: bool) -> bool {
         name.ancestors().filter(|path| !path.as_os_str().is_empty()).any(|path| {
-            let (bytes, is_folder) = (path.as_os_str().as_encoded_bytes(), Some(is_folder || path != name));
+            let bytes = path.as_os_str().as_encoded_bytes();
+            let is_folder = Some(is_folder || path != name);
             let last_part = bytes.iter().rposition(|byte| *byte == b'/').map(|slash| slash + 1);
             let mode = wildmatch::Mode::NO_MATCH_SLASH_LITERAL;
             let applies = |rule: &&Pattern| {
@@ -59,7 +60,8 @@ impl IgnoreRules {
 
 /// Git lets a malformed rule match nothing, which would push the files that it was meant for.
 fn without_final_spaces(line: &str) -> Result<&str, &'static str> {
-    let (mut letters, mut end) = (line.char_indices(), 0);
+    let mut letters = line.char_indices();
+    let mut end = 0;
     while let Some((at, letter)) = letters.next() {
         match letter {
             ' ' => {}

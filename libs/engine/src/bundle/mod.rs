@@ -271,7 +271,8 @@ fn golden_in(folder: &Path) -> Result<Vec<PathBuf>, BundleError> {
     if !golden.is_dir() {
         return Ok(Vec::new());
     }
-    let (mut samples, ignored) = (files_with_extension(&golden, "json")?, IgnoreRules::of(folder)?);
+    let mut samples = files_with_extension(&golden, "json")?;
+    let ignored = IgnoreRules::of(folder)?;
     samples.retain(|sample| ignored.keeps(folder, sample));
     if samples.len() > GOLDEN_SAMPLES_MAX {
         return Err(BundleError::TooMany { what: "golden samples", limit: GOLDEN_SAMPLES_MAX });
@@ -287,7 +288,8 @@ fn files_with_extension(folder: &Path, extension: &str) -> Result<Vec<PathBuf>, 
 
 /// The files at the top of a folder that its `.starlingignore` does not leave out, sorted by name.
 fn files_in(folder: &Path) -> Result<Vec<PathBuf>, BundleError> {
-    let (read, ignored) = (|error| BundleError::io(folder, error), IgnoreRules::of(folder)?);
+    let read = |error| BundleError::io(folder, error);
+    let ignored = IgnoreRules::of(folder)?;
     let mut files = Vec::new();
     for entry in std::fs::read_dir(folder).map_err(read)? {
         files.extend(Some(entry.map_err(read)?.path()).filter(|path| ignored.keeps(folder, path)));

@@ -53,7 +53,8 @@ fn list(folder: &Path, kind: FolderKind<'_>) -> Result<Listing, BundleError> {
                 name: name.to_string_lossy().into_owned(),
                 reason: "its name is not UTF-8".to_owned(),
             })?;
-            let (name, is_folder) = (format!("{inner}{own_name}"), entry.path().is_dir());
+            let name = format!("{inner}{own_name}");
+            let is_folder = entry.path().is_dir();
             if let FolderKind::Project(ignored) = kind {
                 if ignored.leaves_out(Path::new(&name), is_folder) {
                     continue;

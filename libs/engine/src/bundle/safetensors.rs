@@ -77,7 +77,8 @@ impl SafeTensors {
                 continue;
             };
             end_of_file = end_of_file.max(start.saturating_add(end));
-            let (offset, length_bytes) = (start.saturating_add(begin), end.saturating_sub(begin));
+            let offset = start.saturating_add(begin);
+            let length_bytes = end.saturating_sub(begin);
             tensors.insert(
                 tensor,
                 StoredTensor { file: Arc::clone(&file), data_type, shape, offset, length_bytes },

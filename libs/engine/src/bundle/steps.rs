@@ -153,7 +153,8 @@ fn names_of(found: &[PythonForm], is_wanted: impl Fn(Library) -> bool) -> Vec<St
 
 /// The refusal of a folder that has several saved models and no `steps`.
 pub(super) fn order_is_needed(found: &[PythonForm]) -> BundleError {
-    let (count, names) = (found.len(), names_of(found, |_| true));
+    let count = found.len();
+    let names = names_of(found, |_| true);
     let has_pickle = !names_of(found, |library| library == Library::Joblib).is_empty();
     let of_code = "a model.py beside them says how they work together";
     BundleError::NoModel(match names.len() {

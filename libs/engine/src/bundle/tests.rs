@@ -147,7 +147,8 @@ fn subfolders_are_searched_only_if_the_top_has_no_model() {
 #[test]
 fn a_file_of_a_library_keeps_its_name_beside_samples() {
     let source = tempfile::tempdir().unwrap();
-    let (file, sample) = (source.path().join("fraud.ubj"), source.path().join("one.json"));
+    let file = source.path().join("fraud.ubj");
+    let sample = source.path().join("one.json");
     fs::write(&file, b"{L\0\0\0\0\0\0\0\x07learner").unwrap();
     fs::write(&sample, "{}").unwrap();
     assert_eq!(Contents::of(&file, &[]).unwrap().single_file(), Some(file.as_path()));
@@ -200,7 +201,8 @@ fn data_behind_a_link_that_leads_out_is_refused() {
 /// links.
 fn hugging_face_cache() -> (tempfile::TempDir, PathBuf) {
     let cache = tempfile::tempdir().unwrap();
-    let (blobs, snapshot) = (cache.path().join("blobs"), cache.path().join("snapshots/1f/onnx"));
+    let blobs = cache.path().join("blobs");
+    let snapshot = cache.path().join("snapshots/1f/onnx");
     fs::create_dir_all(&blobs).unwrap();
     fs::create_dir_all(snapshot.join("weights")).unwrap();
     fs::copy(external_folder().join("model.onnx"), blobs.join("aa11")).unwrap();

@@ -309,8 +309,8 @@ mod tests {
     #[test]
     fn the_configuration_and_what_lies_beside_it_tell_models_for_texts_from_others() {
         let none = Found { graph: false, tokenizer: false, weights: false, modules: false };
-        let (weights, graph) =
-            (Found { weights: true, ..none }, Found { graph: true, tokenizer: true, ..none });
+        let weights = Found { weights: true, ..none };
+        let graph = Found { graph: true, tokenizer: true, ..none };
         let bert = r#"{"architectures": ["BertModel"], "vocab_size": 9}"#;
         let words = r#"{"architectures": ["MPNetForMaskedLM"], "vocab_size": 9}"#;
         let cases = [

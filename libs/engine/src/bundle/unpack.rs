@@ -93,7 +93,8 @@ fn has_same_bytes(one: impl Read, other: impl Read) -> io::Result<bool> {
     let mut one = io::BufReader::with_capacity(COMPARED_BYTES, one);
     let mut other = io::BufReader::with_capacity(COMPARED_BYTES, other);
     loop {
-        let (left, right) = (one.fill_buf()?, other.fill_buf()?);
+        let left = one.fill_buf()?;
+        let right = other.fill_buf()?;
         let shared = left.len().min(right.len());
         if shared == 0 {
             return Ok(left.len() == right.len());

@@ -44,7 +44,8 @@ impl GrowingBatch {
     pub(super) fn failed(&mut self, rows: usize) -> bool {
         let was_larger = rows > self.proven_rows;
         if was_larger {
-            (self.rows, self.may_grow) = (self.proven_rows, false);
+            self.rows = self.proven_rows;
+            self.may_grow = false;
         }
         was_larger
     }

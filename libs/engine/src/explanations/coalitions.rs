@@ -97,7 +97,8 @@ fn draw_orders<E>(
     let whole = ends.last().copied().unwrap_or_default();
     let mut random = Random(draws.seed);
     let mut order: Vec<usize> = (0..inputs).collect();
-    let (mut sums, mut squares) = (vec![0.0; count], vec![0.0; count]);
+    let mut sums = vec![0.0; count];
+    let mut squares = vec![0.0; count];
     for _ in 0..draws.pairs {
         random.shuffle(&mut order);
         let opposite: Vec<usize> = order.iter().rev().copied().collect();

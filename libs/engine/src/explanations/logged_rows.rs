@@ -71,7 +71,8 @@ mod tests {
             TensorSpec { name: "age".into(), data_type: DataType::Int8, shape: vec![-1], optional: false };
         let signature = Signature { inputs: vec![age], outputs: Vec::new(), batchable: true, matrix: None };
         let request = |datatype: &str, ages: Vec<u8>, plans: &[&str]| {
-            let (mut request, shape) = (ModelInferRequest::default(), vec![plans.len() as i64]);
+            let mut request = ModelInferRequest::default();
+            let shape = vec![plans.len() as i64];
             request.push_raw("age", datatype, shape.clone(), ages);
             request.push_raw(
                 "plan",

@@ -66,7 +66,8 @@ struct Repeat {
 
 /// Returns the number of pairs of orders that are drawn against a background.
 pub(super) fn pairs(columns: &Columns, background: &InputRows) -> Result<usize, ExplainerError> {
-    let (columns, rows) = (columns.names.len(), background.rows);
+    let columns = columns.names.len();
+    let rows = background.rows;
     coalitions::pairs_for(columns, rows).ok_or(ExplainerError::TooWide { columns, rows })
 }
 
@@ -100,7 +101,8 @@ impl Mixtures<'_, '_> {
         if let Some(size) = &mut self.batch_size {
             size.succeeded(1, alone.took <= short_call);
         }
-        let (mut repeats, mut random) = (Vec::new(), Random(draws.seed));
+        let mut repeats = Vec::new();
+        let mut random = Random(draws.seed);
         let shared = coalitions::share_out(&factors, columns.names.len(), draws, |tried: &[Coalition]| {
             let pick = |mixture: usize, column: usize| match players[columns.factors[column]] {
                 Some(player) if !tried[mixture / own][player] => mixture % own,

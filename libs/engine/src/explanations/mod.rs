@@ -278,7 +278,8 @@ impl Explainer {
         runner: &mut ModelRunner<'_>,
     ) -> Result<Vec<Attribution>, InferError> {
         let mut request = checked::to_listed(&self.signature, request);
-        let (rows_max, call_time_max) = (runner.rows_max, runner.call_time_max);
+        let rows_max = runner.rows_max;
+        let call_time_max = runner.call_time_max;
         let mut run = |rows: CheckedRequest| (runner.run)(checked::to_native(&self.signature, rows)?);
         let runner = &mut ModelRunner { rows_max, call_time_max, run: &mut run };
         for (input, spec) in request.inputs.iter_mut().zip(&self.signature.inputs) {
@@ -314,7 +315,8 @@ impl Explainer {
         seed: u64,
         runner: &mut ModelRunner<'_>,
     ) -> Result<Attribution, InferError> {
-        let (signature, output) = (&self.signature, self.choice.output);
+        let signature = &self.signature;
+        let output = self.choice.output;
         let rows = self.background.with_row(signature, row)?;
         let known_size = || self.batch_size.as_ref().map(|size| size.lock());
         let batch_size = known_size().map(|size| *size);

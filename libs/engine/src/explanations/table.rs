@@ -35,7 +35,8 @@ impl Background {
         rows: ModelInferRequest,
     ) -> Result<Self, ExplainerError> {
         let ModelInferRequest { inputs, raw_input_contents, .. } = super::fit_gaps(rows, signature, rules);
-        let (mut given, mut table) = (signature.clone(), Vec::new());
+        let mut given = signature.clone();
+        let mut table = Vec::new();
         // The key of a record has a value also where a row leaves it out.
         given.inputs.iter_mut().for_each(|spec| spec.optional &= !rules.absent_as.contains_key(&spec.name));
         let specs = signature.input_finder();
@@ -273,7 +274,8 @@ impl InputRows {
             inputs.push(stacked(given, rows.len(), data(raw.freeze())));
         }
         inputs.extend(like.inputs.iter().skip(signature.inputs.len()).map(copy_of_raw));
-        let (rows, concatenable) = (rows.len(), like.concatenable);
+        let rows = rows.len();
+        let concatenable = like.concatenable;
         CheckedRequest { id: String::new(), inputs, rows, concatenable, raw: true, wanted: None }
     }
 

@@ -80,7 +80,8 @@ mod tests {
 
     #[test]
     fn a_class_is_found_by_its_name_and_by_its_index_only_without_names() {
-        let (values, names) = ([0.5, 0.2, 0.3], ["1.0", "2.0", "3.0"].map(str::to_owned));
+        let values = [0.5, 0.2, 0.3];
+        let names = ["1.0", "2.0", "3.0"].map(str::to_owned);
         assert_eq!(choose_column(&values, &names, None, Some("2")), Ok(1));
         assert_eq!(choose_column(&values, &[], None, Some("2")), Ok(2));
         assert_eq!(choose_column(&values, &names, None, None), Ok(0));

@@ -49,8 +49,8 @@ pub(super) fn compare(sample: &GoldenSample, answer: &ModelInferResponse) -> Res
 
 fn compare_elements(sample: &GoldenSample, expected: &ExpectedOutput, got: &Bytes) -> Result<(), Mismatch> {
     let data_type = expected.data_type;
-    let (expected_elements, got_elements) =
-        (Elements::of(data_type, &expected.raw), Elements::of(data_type, got));
+    let expected_elements = Elements::of(data_type, &expected.raw);
+    let got_elements = Elements::of(data_type, got);
     let mut differing = 0;
     let mut worst = None;
     for (index, (wanted, have)) in expected_elements.iter().zip(got_elements.iter()).enumerate() {
@@ -64,8 +64,8 @@ fn compare_elements(sample: &GoldenSample, expected: &ExpectedOutput, got: &Byte
         }
     }
     let Some((index, _)) = worst else { return Ok(()) };
-    let (wanted, have) =
-        (expected_elements.get(index).unwrap_or_default(), got_elements.get(index).unwrap_or_default());
+    let wanted = expected_elements.get(index).unwrap_or_default();
+    let have = got_elements.get(index).unwrap_or_default();
     let error = match (float(data_type, wanted), float(data_type, have)) {
         (Some(wanted), Some(have)) => {
             format!(

@@ -87,8 +87,8 @@ impl GoldenSample {
             number if number.is_finite() && number >= 0.0 => Ok(number),
             number => Err(format!("{key} is {number}; it must be 0 or more")),
         };
-        let (rtol, atol) =
-            (tolerance(document.rtol, RTOL_DEFAULT, "rtol")?, tolerance(document.atol, 0.0, "atol")?);
+        let rtol = tolerance(document.rtol, RTOL_DEFAULT, "rtol")?;
+        let atol = tolerance(document.atol, 0.0, "atol")?;
         if document.response.outputs.is_empty() {
             return Err("its response has no outputs, so it would prove nothing".to_owned());
         }

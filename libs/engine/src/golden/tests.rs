@@ -63,14 +63,16 @@ fn sample_of_detector(x: i64, times: usize) -> Value {
 
 #[test]
 fn samples_show_whether_requests_share_runs_where_made_up_rows_cannot() {
-    let (first, second) = (sample_of_lookup(1_001, [10.0, 11.0]), sample_of_lookup(1_002, [20.0, 21.0]));
+    let first = sample_of_lookup(1_001, [10.0, 11.0]);
+    let second = sample_of_lookup(1_002, [20.0, 21.0]);
     let two_rows = folder_of("offset_lookup", &[("a.json", &first), ("b.json", &second)]);
     assert!(inspect(two_rows.path()).unwrap().batchable);
     let the_same_twice = folder_of("offset_lookup", &[("a.json", &first), ("b.json", &first)]);
     assert!(!inspect(the_same_twice.path()).unwrap().batchable);
 
     // If samples show that rows change each other's answers, the settings cannot say otherwise.
-    let (once, twice) = (sample_of_detector(1_001, 1), sample_of_detector(1_002, 2));
+    let once = sample_of_detector(1_001, 1);
+    let twice = sample_of_detector(1_002, 2);
     let detector = folder_of("detector", &[("a.json", &once), ("b.json", &twice)]);
     let asks = VersionSettings { max_batch: 8, ..VersionSettings::default() };
     assert!(!runtime().inspect(detector.path(), &asks).unwrap().signature.batchable);
@@ -128,7 +130,8 @@ fn compared(datatype: &str, expected: Value, got: Value) -> Result<(), String> {
     };
     let document = |data: &Value| json!({"request": {"inputs": []}, "response": {"outputs": [tensor(data)]}});
     let parse = |data: &Value| GoldenSample::parse("s".to_owned(), document(data).to_string().as_bytes());
-    let (expected, got) = (parse(&expected)?, parse(&got)?);
+    let expected = parse(&expected)?;
+    let got = parse(&got)?;
     let output = got.expected.first().unwrap();
     let answer = ModelInferResponse {
         outputs: vec![InferOutputTensor {

@@ -117,8 +117,8 @@ mod tests {
     #[test]
     fn a_provider_loads_once_the_libraries_of_pip_are_preloaded_in_order() {
         let packages = tempfile::tempdir().unwrap();
-        let (runtime, cuda) =
-            (packages.path().join("onnxruntime/capi"), packages.path().join("nvidia/cu77/lib"));
+        let runtime = packages.path().join("onnxruntime/capi");
+        let cuda = packages.path().join("nvidia/cu77/lib");
         let [cudart, cublas_lt, cublas, cufft] =
             ["libcudart.so.77", "libcublasLt.so.77", "libcublas.so.77", "libcufft.so.76"]
                 .map(|name| cuda.join(name));

@@ -85,7 +85,8 @@ fn negation() -> Vec<u8> {
         name: name.to_owned(),
         r#type: Some(TypeProto { tensor_type: Some(TensorType { elem_type: 1, shape: None }) }),
     };
-    let (input, output) = (vec!["x".to_owned()], vec!["y".to_owned()]);
+    let input = vec!["x".to_owned()];
+    let output = vec!["y".to_owned()];
     let graph = GraphProto {
         node: vec![NodeProto { input, output, op_type: "Neg".to_owned(), attribute: Vec::new() }],
         name: "probe".to_owned(),

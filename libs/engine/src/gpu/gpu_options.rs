@@ -59,8 +59,8 @@ impl GpuOptions {
         if !self.needs_tensorrt() {
             return Ok(None);
         }
-        let (is_batched, wanted) =
-            (signature.batchable && !settings.batching_disabled, settings.max_batch as usize);
+        let is_batched = signature.batchable && !settings.batching_disabled;
+        let wanted = settings.max_batch as usize;
         let rows = if is_batched { RunRows::AtMost(wanted.max(1)) } else { RunRows::OfRequest };
         let profile = ShapeProfile::new(&signature.native().inputs, &self.shapes, rows)?;
         match profile.rows_max() {

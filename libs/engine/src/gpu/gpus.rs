@@ -38,7 +38,8 @@ fn of_cuda() -> Option<Vec<String>> {
             _ => return None,
         }
         let uuid_of = |number: c_int| {
-            let (mut device, mut uuid) = (0, [0; 16]);
+            let mut device = 0;
+            let mut uuid = [0; 16];
             let is_read = get(&raw mut device, number) == 0 && get_uuid(&raw mut uuid, device) == 0;
             is_read.then(|| format!("GPU-{}", Uuid::from_bytes(uuid)))
         };

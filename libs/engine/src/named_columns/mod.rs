@@ -93,7 +93,8 @@ fn with_listed_types(mut request: ModelInferRequest, signature: &Signature) -> M
         if let Some((spec, sent_type)) = spec.zip(sent_type)
             && let Some(converted) = cast(sent_type, raw.clone(), spec.data_type)
         {
-            (input.datatype, *raw) = (spec.data_type.name().to_owned(), converted);
+            input.datatype = spec.data_type.name().to_owned();
+            *raw = converted;
         }
     }
     request
@@ -132,7 +133,8 @@ struct NewInput {
 
 /// Replaces the matrix in a request by its columns.
 pub fn split(request: &mut ModelInferRequest, matrix: &NamedMatrix) -> Result<(), InferError> {
-    let (name, width) = (&matrix.input.name, matrix.columns.len());
+    let name = &matrix.input.name;
+    let width = matrix.columns.len();
     let inputs = by_name(request)?;
     require_one_form(&inputs, matrix)?;
     let Some(sent) = inputs.get(name.as_str()) else { return Ok(()) };
@@ -170,7 +172,8 @@ fn join(
     if let Some(rows) = rows_beside_single(request, is_column) {
         repeat_single_rows(request, rows, is_column)?;
     }
-    let (model, data_type) = (&request.model_name, matrix.input.data_type);
+    let model = &request.model_name;
+    let data_type = matrix.input.data_type;
     let refuse = InferError::InvalidArgument;
     let inputs = by_name(request)?;
     require_one_form(&inputs, matrix)?;
@@ -178,7 +181,8 @@ fn join(
     let mut row_count = None;
     for name in &matrix.columns {
         let sent = inputs.get(name.as_str()).ok_or_else(|| {
-            let (named, is_known) = (matrix.column_finder(), signature.known_inputs());
+            let named = matrix.column_finder();
+            let is_known = signature.known_inputs();
             let is_unknown = |sent: &&&str| !named.contains(sent) && !is_known(sent);
             let unknown = inputs.keys().filter(is_unknown).min();
             let unknown = unknown.map(|sent| format!(", and has the unexpected input '{sent}'"));
@@ -221,7 +225,8 @@ fn join(
 }
 
 fn by_name(request: &ModelInferRequest) -> Result<HashMap<&str, MessageTensor<'_>>, InferError> {
-    let (model, raw_count) = (&request.model_name, request.raw_input_contents.len());
+    let model = &request.model_name;
+    let raw_count = request.raw_input_contents.len();
     let is_raw = request.inputs.iter().all(|input| input.contents.is_none());
     if raw_count > 0 && (raw_count != request.inputs.len() || !is_raw) {
         return Err(InferError::InvalidArgument(format!(

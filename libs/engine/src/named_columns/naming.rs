@@ -105,7 +105,8 @@ fn matrix_of_table(declared: &Signature, features: &[String]) -> Option<NamedMat
 }
 
 fn check(declared: &Signature, input: &TensorSpec, columns: &[String]) -> Result<(), String> {
-    let (matrix, count) = (&input.name, columns.len());
+    let matrix = &input.name;
+    let count = columns.len();
     match input.shape[..] {
         [_, -1] => {
             return Err(format!("input '{matrix}' has no fixed number of columns; export it with one"));
@@ -118,7 +119,8 @@ fn check(declared: &Signature, input: &TensorSpec, columns: &[String]) -> Result
         }
         _ => {}
     }
-    let (mut seen, inputs) = (HashSet::new(), declared.input_finder());
+    let mut seen = HashSet::new();
+    let inputs = declared.input_finder();
     for (number, name) in (1..).zip(columns) {
         if name.is_empty() || name.len() > TENSOR_NAME_BYTES_MAX {
             return Err(format!("name {number} must have 1 to {TENSOR_NAME_BYTES_MAX} bytes"));

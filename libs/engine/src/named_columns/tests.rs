@@ -45,7 +45,8 @@ fn columns_are_joined_in_the_order_of_the_matrix_and_stay_typed() {
 
 #[test]
 fn a_matrix_is_split_only_for_a_version_that_does_not_take_it() {
-    let (narrow, wide) = (renamed(DataType::Fp32, "a,b"), renamed(DataType::Fp32, "a,b,c"));
+    let narrow = renamed(DataType::Fp32, "a,b");
+    let wide = renamed(DataType::Fp32, "a,b,c");
     let sent = raw_request("x", "FP32", &[2, 2], fp32_bytes(&[1.0, 2.0, 3.0, 4.0]));
     let mut request = sent.clone();
     adapt(&mut request, &narrow, wide.matrix.iter().chain(&narrow.matrix)).unwrap();

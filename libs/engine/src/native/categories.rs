@@ -21,7 +21,8 @@ impl CategoryCodes {
     }
 
     pub(crate) fn new(values: &CategoryValues) -> Self {
-        let (mut table, codes) = (Self::default(), (0_u32..).map(f64::from));
+        let mut table = Self::default();
+        let codes = (0_u32..).map(f64::from);
         match values {
             CategoryValues::Strings(all) => {
                 table.strings.extend(all.iter().map(|text| text.clone().into_bytes()).zip(codes))

@@ -61,8 +61,8 @@ pub(crate) fn open(runtime: &EngineContext, path: &Path, options: &SessionOption
     }
     let order = ExportOrder { exports_plan: traces || !is_code, tracing };
     let starting = Starting::begin(runtime, path, options, order).map_err(OpenError::into_reason)?;
-    let (fingerprint, registered) =
-        (starting.fingerprint.clone(), runtime.registered().map(Signature::native));
+    let fingerprint = starting.fingerprint.clone();
+    let registered = runtime.registered().map(Signature::native);
     let folder = runtime.python().and_then(|settings| settings.plans.as_deref());
     let cache = folder.zip(fingerprint.as_deref()).map(|(folder, fingerprint)| PlanCache {
         folder,
@@ -113,7 +113,8 @@ pub(crate) fn open(runtime: &EngineContext, path: &Path, options: &SessionOption
 fn compile(python: &mut PythonSession, export: &Export, stop: &RunStop) -> Result<TreeSession, String> {
     let Export { plan, reference_rows } = export;
     let read = PlanFile::read(plan).map_err(|error| error.to_string())?;
-    let (declared, is_table) = (python.description.declared.clone(), python.description.input_rules.is_table);
+    let declared = python.description.declared.clone();
+    let is_table = python.description.input_rules.is_table;
     let raw = |input: CheckedInput| if let InputData::Raw(raw) = input.data { Some(raw) } else { None };
     let sample: Option<Vec<_>> = python.sample().inputs.into_iter().map(raw).collect();
     let sample = match sample {

@@ -237,7 +237,8 @@ impl TreeScoring {
     }
 
     fn column(&self, output: &Output, scores: &[f64], rows: usize) -> OutputColumn {
-        let (data_type, is_binary) = (output.data_type, self.scores_per_row == 1);
+        let data_type = output.data_type;
+        let is_binary = self.scores_per_row == 1;
         let linked = |link: Link| {
             let mut values = scores.to_vec();
             values.chunks_mut(self.scores_per_row).for_each(|row| link.apply(row));

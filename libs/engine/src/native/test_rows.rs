@@ -213,8 +213,10 @@ impl<'a> Choices<'a> {
         let split = |values: Vec<Value<'a>>| -> (Vec<_>, Vec<_>) {
             values.into_iter().filter_map(sendable).partition(|value| !probes.refuses(*value))
         };
-        let ((mut gap, mut refused), (rare, refused_rare)) = (split(vec![gap]), split(rare));
-        let ((categories, refused_keys), (usual, _)) = (split(probes.categories.clone()), split(usual));
+        let (mut gap, mut refused) = split(vec![gap]);
+        let (rare, refused_rare) = split(rare);
+        let (categories, refused_keys) = split(probes.categories.clone());
+        let (usual, _) = split(usual);
         refused.extend(refused_rare.into_iter().chain(refused_keys.into_iter().take(2)));
         let near_limits =
             probes.limits.iter().flat_map(|limit| neighbours(*limit).into_iter().chain([limit - 1.0]));
@@ -273,7 +275,8 @@ pub(super) fn request(inputs: &[TensorSpec], rows: &[Vec<Value<'_>>]) -> Checked
     let input = |spec: &TensorSpec| {
         let columns = end..end + width(spec);
         end = columns.end;
-        let (mut texts, mut numbers) = (Vec::new(), Vec::new());
+        let mut texts = Vec::new();
+        let mut numbers = Vec::new();
         for value in rows.iter().flat_map(|row| &row[columns.clone()]) {
             match value {
                 Value::Text(text) => {

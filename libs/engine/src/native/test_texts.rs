@@ -19,7 +19,8 @@ pub(super) fn draw(probes: &Probes<'_>, random: &mut SmallRng) -> Vec<String> {
     }
     let mut characters = probes.characters.iter().chain(&ODD_CHARACTERS).cycle();
     let mut sentence = |_| {
-        let (mut text, mut word) = (String::new(), "");
+        let mut text = String::new();
+        let mut word = "";
         for _ in 0..random.random_range(1..=PIECES_MAX) {
             // Some words are repeated, so that they count several times.
             if word.is_empty() || !random.random_ratio(1, 6) {

@@ -97,7 +97,8 @@ impl Description {
             serde_json::from_slice(&json).map_err(|error| format!("its description is damaged: {error}"))?;
         let classes = read.outputs.iter().map(|it| Some(it.classes.as_ref()?.to_string().into())).collect();
         let specs = |all: Vec<DescribedTensor>| all.into_iter().map(spec).collect::<Result<Vec<_>, _>>();
-        let (inputs, outputs) = (specs(read.inputs)?, specs(read.outputs)?);
+        let inputs = specs(read.inputs)?;
+        let outputs = specs(read.outputs)?;
         Ok(Self {
             json,
             declared: Signature { inputs, outputs, batchable: true, matrix: None },

@@ -164,7 +164,8 @@ impl Fate {
         drop(folder);
         let when_lost = {
             let mut state = self.state.lock();
-            (state.ending, state.last_output) = (Some(ending.clone()), last_output);
+            state.ending = Some(ending.clone());
+            state.last_output = last_output;
             state.when_lost.take()
         };
         self.ended.notify_all();

@@ -137,7 +137,8 @@ impl PythonSession {
         stop: &RunStop,
     ) -> Result<RunOutput, RunError> {
         self.fill(std::slice::from_ref(request));
-        (self.extras.is_quiet, self.only_request) = (true, None);
+        self.extras.is_quiet = true;
+        self.only_request = None;
         self.call(stop, &mut None)
     }
 
@@ -206,7 +207,8 @@ impl PythonSession {
         &mut self,
         kinds: impl ExactSizeIterator<Item = R> + Clone,
     ) {
-        (self.wrong_input, self.only_request) = (None, Some(String::new()));
+        self.wrong_input = None;
+        self.only_request = Some(String::new());
         self.extras = RunExtras::default();
         for (index, (input, column)) in self.inputs.iter_mut().zip(&self.sample).enumerate() {
             input.clear();

@@ -73,8 +73,8 @@ impl PythonSettings {
 
     /// Adds those settings of a version that also apply outside a node, such as in jobs.
     pub fn for_version(self, version: &Version, forbids_fallback: bool) -> Self {
-        let (max_memory_bytes, declared_rows) =
-            (version.settings.max_memory_bytes, declared_rows(&version.settings));
+        let max_memory_bytes = version.settings.max_memory_bytes;
+        let declared_rows = declared_rows(&version.settings);
         Self {
             max_memory_bytes,
             declared_rows,

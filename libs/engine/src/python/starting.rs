@@ -109,8 +109,8 @@ impl Starting {
         let (process, socket) = started.map_err(|error| {
             format!("{} cannot be started (config key `python`): {error}", settings.interpreter.display())
         })?;
-        let (socket, exceptions) =
-            (BufReader::new(socket), ExceptionLog::new(runtime.log.version().cloned()));
+        let socket = BufReader::new(socket);
+        let exceptions = ExceptionLog::new(runtime.log.version().cloned());
         let mut starting = Self {
             process,
             socket,

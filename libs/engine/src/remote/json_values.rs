@@ -11,7 +11,8 @@ use crate::tensor::columns_out::OutputColumn;
 /// Takes one value for each row. Lists of one length add an axis. Numbers are INT64 if all are written as whole ones.
 /// Values that fit no tensor become their JSON texts, and so do all if `is_text` says that texts are expected.
 pub fn column_of_json(rows: &[&Value], is_text: bool) -> Option<OutputColumn> {
-    let (mut shape, mut values) = (vec![rows.len() as i64], rows.to_vec());
+    let mut shape = vec![rows.len() as i64];
+    let mut values = rows.to_vec();
     while let Some(length) = common_length(&values) {
         shape.push(length as i64);
         values = values.iter().filter_map(|value| value.as_array()).flatten().collect();

@@ -109,7 +109,8 @@ pub(super) fn described(
     };
     let terms = CallTerms { parts: Arc::new(parts), ..CallTerms::default() };
     let call = |inputs: Vec<RemoteInput>| {
-        let (expected, outputs) = (&own.outputs, &sources);
+        let expected = &own.outputs;
+        let outputs = &sources;
         service.infer(&RemoteCall { inputs: &inputs, expected, outputs, terms: &terms, stop: &stop })
     };
     let refused = |error: RunError| format!("the service does not answer the sample: {error}");

@@ -56,7 +56,8 @@ impl SampleBody {
                 if is_record(row) { fields_of(row, true) } else { vec![(ONLY_INPUT.to_owned(), row)] };
             named.into_iter().for_each(|(name, value)| fields.entry(name).or_default().push(value.clone()));
         }
-        let (mut inputs, mut left_out) = (Vec::new(), Vec::new());
+        let mut inputs = Vec::new();
+        let mut left_out = Vec::new();
         for (name, values) in fields {
             match input_of(&name, &values) {
                 Ok(input) => inputs.push(TensorSpec { optional: values.len() < rows.len(), ..input }),
@@ -65,10 +66,12 @@ impl SampleBody {
         }
         if inputs.is_empty() {
             // A signature needs an input.
-            let (name, data_type) = (ONLY_INPUT.to_owned(), DataType::Bytes);
+            let name = ONLY_INPUT.to_owned();
+            let data_type = DataType::Bytes;
             inputs.push(TensorSpec { name, data_type, shape: vec![-1], optional: true });
         }
-        let (rows, content_type) = (listed.map(|all| all.len() as u64), "application/json".to_owned());
+        let rows = listed.map(|all| all.len() as u64);
+        let content_type = "application/json".to_owned();
         let body = RawBody { bytes: file.into(), content_type, rows, ..RawBody::default() };
         let is_flat = |values: &&Vec<Value>| {
             left_out.is_empty() && values.iter().all(|value| !value.is_array() && !is_record(value))
@@ -81,7 +84,9 @@ impl SampleBody {
 impl Sample {
     /// `None` if the folder has none. Blocking.
     pub(crate) fn read(folder: &Path) -> Result<Option<Self>, String> {
-        let (mut optional, mut written_rows, mut narrow) = (Vec::new(), Vec::new(), Vec::new());
+        let mut optional = Vec::new();
+        let mut written_rows = Vec::new();
+        let mut narrow = Vec::new();
         let named = match (sample_file::read_table(folder), std::fs::read(folder.join(JSON_SAMPLE))) {
             (Some((file, read)), _) => {
                 let table = read.map_err(|reason| format!("{file} cannot be read: {reason}"))?;
@@ -92,7 +97,8 @@ impl Sample {
                 let json = JsonSample::of(&file).ok_or(
                     "sample.json must be an object for one row, or a list of them; `format: json` takes any other body",
                 )?;
-                (optional, written_rows) = (json.optional, json.written_rows);
+                optional = json.optional;
+                written_rows = json.written_rows;
                 json.columns
             }
             (None, Err(_)) => return Ok(None),
@@ -133,8 +139,8 @@ impl Sample {
             }
             let place =
                 place.ok_or_else(|| format!("the sample lacks the service's input '{}'", spec.name))?;
-            let (own, fits) =
-                (&self.inputs[place].shape, |(own, wanted): (&i64, &i64)| *wanted < 0 || own == wanted);
+            let fits = |(own, wanted): (&i64, &i64)| *wanted < 0 || own == wanted;
+            let own = &self.inputs[place].shape;
             let shape = match (&own[..], &spec.shape[..]) {
                 ([_], [-1, 1]) => own.clone(),
                 (own, wanted) if own.len() == wanted.len() && own.iter().zip(wanted).all(fits) => {
@@ -194,7 +200,8 @@ impl Sample {
             }
             let column =
                 column_of_json(&Vec::from_iter(values.get(..rows)?), spec.data_type == DataType::Bytes)?;
-            let (shape, elements) = (column.shape.clone(), column.shape.iter().product::<i64>() as usize);
+            let shape = column.shape.clone();
+            let elements = column.shape.iter().product::<i64>() as usize;
             let as_declared =
                 MappedOutput { data_type: Some(spec.data_type), ..MappedOutput::unchanged(&spec.name) };
             let data = match as_declared.apply(&column) {

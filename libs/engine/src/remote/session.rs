@@ -171,7 +171,8 @@ impl RemoteSession {
     }
 
     pub(crate) fn input_rules(&self) -> InputRules {
-        let (is_table, takes_any_output) = (self.declared().batchable, !self.version.has_map);
+        let is_table = self.declared().batchable;
+        let takes_any_output = !self.version.has_map;
         InputRules {
             accepts_null: true,
             is_table,
@@ -191,8 +192,10 @@ impl RemoteSession {
 
     pub(crate) fn run(&mut self, stop: &RunStop) -> Result<RunOutput, RunError> {
         let RemoteVersion { link, declared, has_map, expected, sources, .. } = &*self.version;
-        let (requests, terms) = (std::mem::take(&mut self.requests), std::mem::take(&mut self.terms));
-        let (parts, began) = (&*terms.parts, Instant::now());
+        let requests = std::mem::take(&mut self.requests);
+        let terms = std::mem::take(&mut self.terms);
+        let parts = &*terms.parts;
+        let began = Instant::now();
         match requests.len() {
             0 => return Err(RunError::Failed("a service gets no made-up rows".into())),
             1 => {}
@@ -214,7 +217,8 @@ impl RemoteSession {
         let outputs = if *has_map { sources } else { &parts.outputs };
         let mut answer =
             service.infer(&RemoteCall { inputs: &inputs, expected, outputs, terms: &terms, stop })?;
-        let (own, mut reply) = (std::mem::take(&mut answer.outputs), answer.reply.take());
+        let own = std::mem::take(&mut answer.outputs);
+        let mut reply = answer.reply.take();
         let (mut columns, problems) = self.version.fitted(&own, rows);
         let underived = reply.as_ref().map(|reply| reply.underived.clone()).filter(|why| !why.is_empty());
         let problem = underived.or_else(|| problems.first().map(|(_, problem)| problem.clone()));
@@ -282,7 +286,8 @@ impl RemoteVersion {
                 None => Ok(column),
             }
         };
-        let (mut columns, mut problems) = (Vec::new(), Vec::new());
+        let mut columns = Vec::new();
+        let mut problems = Vec::new();
         for (mapped, spec) in self.map.iter().zip(&self.declared.outputs) {
             match column(mapped, spec) {
                 Ok(column) => columns.push((spec.name.clone(), column)),

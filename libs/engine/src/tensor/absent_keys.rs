@@ -37,8 +37,8 @@ pub(super) fn fill(substitutes: &Substitutes, request: &mut ModelInferRequest) -
         };
         let positions = missing_positions(&marks).unwrap_or_default();
         if put(substitute, &positions, request, index).is_none() {
-            let (row, name) =
-                (positions.first().map_or(1, |row| row.saturating_add(1)), &request.inputs[index].name);
+            let row = positions.first().map_or(1, |row| row.saturating_add(1));
+            let name = &request.inputs[index].name;
             return refuse(format!(
                 "row {row}, field '{name}': is missing; this model needs it in every row"
             ));

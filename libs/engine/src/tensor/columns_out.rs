@@ -110,7 +110,8 @@ impl OutputColumn {
     /// Returns the raw contents of some rows, which share memory with the whole.
     pub(crate) fn raw_rows(&self, rows: &Range<usize>) -> Bytes {
         let per_row = self.shape.iter().skip(1).product::<i64>().max(0) as usize;
-        let (first, end) = (rows.start * per_row, rows.end * per_row);
+        let first = rows.start * per_row;
+        let end = rows.end * per_row;
         match (&self.starts, self.data_type.element_bytes()) {
             (Some(starts), _) => self.raw.slice(starts[first]..starts[end]),
             (None, Some(size)) => self.raw.slice(first * size..end * size),

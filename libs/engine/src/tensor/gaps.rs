@@ -38,7 +38,8 @@ pub fn read(input: &InferInputTensor, raw: &[u8], declared: DataType) -> Option<
             Some(Contents { data_type: declared, raw: raw.to_vec(), missing, packing: None })
         }
         (DataType::Fp32 | DataType::Fp64, _) if !declared.is_float() => {
-            let (mut numbers, mut missing) = (cast(sent, raw, DataType::Fp64)?, Vec::new());
+            let mut numbers = cast(sent, raw, DataType::Fp64)?;
+            let mut missing = Vec::new();
             for (position, number) in numbers.as_chunks_mut().0.iter_mut().enumerate() {
                 if f64::from_le_bytes(*number).is_nan() {
                     *number = [0; 8];

@@ -184,8 +184,8 @@ impl InputRules {
             let mut widened = signature.clone();
             floats.iter().for_each(|index| widened.inputs[*index].data_type = DataType::Fp64);
             for (index, _) in &packed {
-                (widened.inputs[*index].data_type, widened.inputs[*index].shape) =
-                    (DataType::Bytes, vec![-1]);
+                widened.inputs[*index].data_type = DataType::Bytes;
+                widened.inputs[*index].shape = vec![-1];
             }
             check(model, &widened, request)?
         };
@@ -207,7 +207,8 @@ impl InputRules {
             if let Some(rows) = rows
                 && checked.inputs.iter().all(|input| input.elements > 0)
             {
-                (checked.rows, checked.concatenable) = (rows as usize, true);
+                checked.rows = rows as usize;
+                checked.concatenable = true;
             }
         }
         checked.concatenable &= packed.is_empty();
@@ -255,7 +256,9 @@ impl InputRules {
         signature: &Signature,
         request: &mut ModelInferRequest,
     ) -> Result<Vec<usize>, InferError> {
-        let (mut floats, mut next, by_name) = (Vec::new(), 0, OnceCell::new());
+        let mut floats = Vec::new();
+        let mut next = 0;
+        let by_name = OnceCell::new();
         for index in 0..request.inputs.len() {
             let input = &mut request.inputs[index];
             let all = || {
@@ -284,7 +287,8 @@ impl InputRules {
             if has_its_type && missing.is_none() || !make_raw(request) {
                 continue;
             }
-            let (input, raw) = (&mut request.inputs[index], &mut request.raw_input_contents[index]);
+            let input = &mut request.inputs[index];
+            let raw = &mut request.raw_input_contents[index];
             match missing {
                 Some(missing) => {
                     *raw = with_missing_texts(input, raw, &missing).ok_or_else(|| {

@@ -30,8 +30,8 @@ pub fn of_request(rules: &InputRules, signature: &Signature, request: &ModelInfe
         let sent = request.inputs.iter().position(|input| input.name == *name);
         let raw = sent.and_then(|at| message_tensors::input(request, at).raw).unwrap_or_default();
         for cell in bytes_elements::slices(&raw) {
-            let (meant, text) =
-                (known.resolve(cell, cells, rules.is_table), |it| String::from_utf8_lossy(it).into_owned());
+            let meant = known.resolve(cell, cells, rules.is_table);
+            let text = |it| String::from_utf8_lossy(it).into_owned();
             if meant != cell {
                 resolved
                     .entry(name.clone())

@@ -43,7 +43,9 @@ impl SelfAttention {
         [heads, width]: [usize; 2],
         knows_distances: bool,
     ) -> Result<Self, String> {
-        let (one, masked, inner_axes) = (graph.number(1.0), graph.number(MASKED), graph.integers([1, 2]));
+        let one = graph.number(1.0);
+        let masked = graph.number(MASKED);
+        let inner_axes = graph.integers([1, 2]);
         let mask = graph.operator("Cast", &["attention_mask"], vec![to_fp32()]);
         let mask = graph.operator("Unsqueeze", &[&mask, &inner_axes], vec![]);
         let padding = graph.operator("Sub", &[&one, &mask], vec![]);
@@ -58,7 +60,8 @@ impl SelfAttention {
             let is_short = graph.operator("LessOrEqual", &[&count, &whole], vec![]);
             (is_short, graph.operator("Div", &[&rounded, &block], vec![]))
         });
-        let (start, end) = (graph.integers([0]), graph.integers([WHOLE_TOKENS_MAX as i64]));
+        let start = graph.integers([0]);
+        let end = graph.integers([WHOLE_TOKENS_MAX as i64]);
         let whole_bias = bias(graph, &mask_bias, distances.as_ref(), [&start, &end]);
         Ok(Self {
             heads: heads as i64,
@@ -119,7 +122,8 @@ impl SelfAttention {
 
 impl Distances {
     fn new(graph: &mut GraphWriter<'_>, tokens: &str, tokens_max: i64) -> Result<Self, String> {
-        let (zero, all) = (graph.integers([0]), graph.integers(0..tokens_max));
+        let zero = graph.integers([0]);
+        let all = graph.integers(0..tokens_max);
         Ok(Self {
             positions: graph.operator("Slice", &[&all, &zero, tokens], vec![]),
             buckets: graph.integers((1 - tokens_max..tokens_max).map(distance_bucket)),

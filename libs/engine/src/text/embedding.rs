@@ -60,7 +60,8 @@ impl Embedding {
         prompts: &Prompts,
         graph_width: usize,
     ) -> Result<Self, String> {
-        let (files, settings) = (folder.files, &folder.settings);
+        let files = folder.files;
+        let settings = &folder.settings;
         let parts = match &folder.modules {
             Some(modules) => parts(modules)?,
             None => {

@@ -106,7 +106,8 @@ pub(super) fn write(folder: &ModelFolder<'_>) -> Result<WrittenGraph, String> {
     graph.input("attention_mask");
 
     let shape = graph.operator("Shape", &["input_ids"], vec![]);
-    let (one, two) = (graph.integers([1]), graph.integers([2]));
+    let one = graph.integers([1]);
+    let two = graph.integers([2]);
     let tokens = graph.operator("Slice", &[&shape, &one, &two], vec![]);
     let mut states = embeddings(&mut graph, config, kind, &tokens)?;
     states = graph.norm(&states, "embeddings.LayerNorm", sizes.epsilon)?;
@@ -225,7 +226,8 @@ fn embeddings(
         }
         // The padding token has a position of its own and is not counted, also where a text spells it out.
         Some(padding) => {
-            let (padding, token_axis) = (graph.integer(padding), graph.integer(1));
+            let padding = graph.integer(padding);
+            let token_axis = graph.integer(1);
             let is_padding = graph.operator("Equal", &["input_ids", &padding], vec![]);
             let is_counted = graph.operator("Not", &[&is_padding], vec![]);
             let is_counted = graph.operator("Cast", &[&is_counted], vec![to_int64()]);
@@ -257,7 +259,8 @@ fn activate(graph: &mut GraphWriter<'_>, activation: &str, numbers: &str) -> Str
         // GELU approximated with tanh, written with the identity (1 + tanh(x)) / 2 = sigmoid(2x).
         _ => {
             let scale = 2.0 * std::f32::consts::FRAC_2_PI.sqrt();
-            let (linear, cubic) = (graph.number(scale), graph.number(scale * 0.044_715));
+            let linear = graph.number(scale);
+            let cubic = graph.number(scale * 0.044_715);
             let square = graph.operator("Mul", &[numbers, numbers], vec![]);
             let factor = graph.operator("Mul", &[&square, &cubic], vec![]);
             let factor = graph.operator("Add", &[&factor, &linear], vec![]);
@@ -273,7 +276,8 @@ fn gated(graph: &mut GraphWriter<'_>, numbers: &str, gate: &str) -> String {
 }
 
 fn gelu(graph: &mut GraphWriter<'_>, numbers: &str) -> String {
-    let (half, one) = (graph.number(0.5), graph.number(1.0));
+    let half = graph.number(0.5);
+    let one = graph.number(1.0);
     let root = graph.number(std::f32::consts::SQRT_2);
     let scaled = graph.operator("Div", &[numbers, &root], vec![]);
     let error = graph.operator("Erf", &[&scaled], vec![]);

@@ -54,7 +54,8 @@ enum GraphOutput {
 impl Head {
     /// Blocking.
     pub(super) fn open(folder: &ModelFolder<'_>, graph: &[TensorSpec]) -> Result<Self, String> {
-        let (config, is_classifier) = (&folder.model, folder.graph_gives_scores());
+        let config = &folder.model;
+        let is_classifier = folder.graph_gives_scores();
         let found = graph_output(graph, is_classifier)?;
         let (GraphOutput::States(index) | GraphOutput::OfTexts(index)) = found;
         let labels = if is_classifier { config.labels() } else { vec![String::new()] };
@@ -70,7 +71,8 @@ impl Head {
             GraphOutput::States(_) => Embedding::of_states(folder, &prompts, graph_width)?,
         };
         let (query, outputs) = if folder.gives_scores() {
-            let (named, given) = (labels.len(), embedding.width());
+            let named = labels.len();
+            let given = embedding.width();
             if named != given {
                 let reason =
                     format!("config.json names {named} labels, and the model gives scores for {given}");

@@ -292,7 +292,8 @@ impl TextModel {
             elements(request.inputs.get(index)?)
         };
         let texts = of_input("text").unwrap_or_default();
-        let (queries, names) = (of_input("query"), of_input(PROMPT_NAME));
+        let queries = of_input("query");
+        let names = of_input(PROMPT_NAME);
         for (name, beside) in [("query", &queries), (PROMPT_NAME, &names)] {
             let count = beside.as_ref().map_or(1, Vec::len);
             if count != 1 && count != texts.len() {
@@ -317,7 +318,8 @@ impl TextModel {
     /// Returns the numbers that answer this many texts. Each text has equally many.
     fn numbers(&self, ran: &RunOutput, texts: usize) -> Result<Vec<f32>, String> {
         let output = &ran.columns[self.head.graph_output];
-        let (rows, width) = (output.shape.first(), output.shape.last());
+        let rows = output.shape.first();
+        let width = output.shape.last();
         if output.raw.is_empty()
             || (rows, width) != (Some(&(texts as i64)), Some(&(self.head.graph_width as i64)))
         {

@@ -59,7 +59,8 @@ impl EmbeddingStep {
     /// Reads a layer normalization from its folder. Blocking.
     pub(super) fn layer_norm(files: &TextFiles, folder: &str, width: usize) -> Result<Self, String> {
         let weights = module_weights(files, folder)?;
-        let (weight, bias) = (weights.numbers("norm.weight")?, weights.numbers("norm.bias")?);
+        let weight = weights.numbers("norm.weight")?;
+        let bias = weights.numbers("norm.bias")?;
         if weight.len() != width || bias.len() != width {
             return Err(format!("the layer in {folder} takes {} numbers, and gets {width}", weight.len()));
         }

@@ -164,7 +164,8 @@ fn a_folder_is_sent_with_what_it_needs_and_says_what_it_takes() {
     let tar = packed(source.path());
     assert_eq!(packed(links.path()), tar);
 
-    let (file, unpacked) = (tempfile::NamedTempFile::new().unwrap(), tempfile::tempdir().unwrap());
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let unpacked = tempfile::tempdir().unwrap();
     fs::write(file.path(), tar).unwrap();
     unpack(file.path(), unpacked.path()).unwrap();
     assert!(

@@ -67,7 +67,8 @@ impl TextTokenizer {
     /// Blocking: large vocabularies take a second.
     pub(super) fn open(folder: &ModelFolder<'_>, reads_pairs: bool) -> Result<Self, String> {
         let saved: TransformerConfig = folder.files.json(TRANSFORMER_CONFIG)?.unwrap_or_default();
-        let (model, version) = (&folder.model, folder.sentence_transformers_version());
+        let model = &folder.model;
+        let version = folder.sentence_transformers_version();
         let lower_case = saved.do_lower_case.unwrap_or(false);
         let lowers_first = version < UNPREPARED_EMBEDDINGS_SINCE;
         let loaded = tokenizer_files::load(folder, lower_case && !lowers_first)?;
@@ -110,7 +111,8 @@ impl TextTokenizer {
 
     /// Returns the tokens of a text, or of a pair of texts. Together they have no more than the model reads.
     pub(super) fn tokenize(&self, first: &str, second: Option<&str>) -> Result<TokenizedText, String> {
-        let (first, second) = (self.prepared(first), second.map(|text| self.prepared(text)));
+        let first = self.prepared(first);
+        let second = second.map(|text| self.prepared(text));
         self.tokens(&first, second.as_deref()).map_err(|error| error.to_string())
     }
 
@@ -169,7 +171,8 @@ impl TextTokenizer {
                     &text[text.floor_char_boundary(text.len().saturating_sub(bytes))..]
                 }
             };
-            let (encoding, is_whole) = (self.tokenizer.encode_fast(part, false)?, part.len() == text.len());
+            let encoding = self.tokenizer.encode_fast(part, false)?;
+            let is_whole = part.len() == text.len();
             if is_whole || encoding.len() >= needed || bytes >= bytes_max {
                 return Ok((encoding, is_whole));
             }
@@ -262,7 +265,8 @@ mod tests {
 
     #[test]
     fn the_longer_of_two_very_long_texts_keeps_the_odd_token() {
-        let (long, longer) = ("late ".repeat(2_000), "cafe ".repeat(2_001));
+        let long = "late ".repeat(2_000);
+        let longer = "cafe ".repeat(2_001);
         assert_eq!(reader(8).tokenize(&long, Some(&longer)).unwrap().ids, [2, 5, 5, 3, 9, 9, 9, 3]);
         assert_eq!(reader(8).tokenize(&longer, Some(&long)).unwrap().ids, [2, 9, 9, 9, 3, 5, 5, 3]);
     }

@@ -145,8 +145,8 @@ impl TokenizerClass {
             let scheme = if config.flag("add_prefix_space").unwrap_or(true) { "always" } else { otherwise };
             json!({"type": "Metaspace", "replacement": "▁", "prepend_scheme": scheme, "split": true})
         };
-        let (bert, roberta) =
-            (TokenTemplate::Bert("cls_token", "sep_token"), TokenTemplate::Roberta("cls_token", "sep_token"));
+        let bert = TokenTemplate::Bert("cls_token", "sep_token");
+        let roberta = TokenTemplate::Roberta("cls_token", "sep_token");
         let (normalizer, pre_tokenizer, template) = match self {
             Self::Bert | Self::DistilBert => {
                 (bert_normalizer(config), json!({"type": "BertPreTokenizer"}), bert)

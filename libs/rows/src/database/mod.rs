@@ -103,7 +103,8 @@ impl DatabaseAddress {
     fn where_clause(&self, session: &DbSession) -> String {
         let one = |column: &PartitionValue| {
             let exact = Partition(vec![column.clone()]).condition(sql::quoted).unwrap_or_default();
-            let (name, text) = (sql::quoted(&column.0), column.1.as_deref().unwrap_or_default());
+            let name = sql::quoted(&column.0);
+            let text = column.1.as_deref().unwrap_or_default();
             // SQLite has no type for times, and a column without a type equals no text to a number.
             let is_time = text.get(..10).is_some_and(|day| day.parse::<jiff::civil::Date>().is_ok());
             match (session.vendor, text.parse::<i64>()) {
@@ -292,7 +293,8 @@ impl DatabaseAddress {
     fn has_rows_in(&self, session: &mut DbSession) -> Result<bool, RowsError> {
         let Ok(columns) = self.schema(session, &self.table) else { return Ok(false) };
         self.require_columns(session, &columns, self.partition.columns())?;
-        let (table, condition) = (session.name(&self.table), self.where_clause(session));
+        let table = session.name(&self.table);
+        let condition = self.where_clause(session);
         let mut statement =
             self.statement(session, &format!("SELECT 1 WHERE EXISTS (SELECT 1 FROM {table}{condition})"))?;
         let rows = statement.execute().map_err(|error| self.wrong(&error))?;

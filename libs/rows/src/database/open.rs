@@ -43,7 +43,8 @@ impl DatabaseAddress {
         let wrong = |error: &dyn std::fmt::Display| RowsError::file(file.display(), error.to_string());
         let text = std::fs::read_to_string(file).map_err(|error| wrong(&error))?;
         let table: toml::Table = text.parse().map_err(|error: toml::de::Error| wrong(&error.message()))?;
-        let (mut driver, mut options) = (None, Vec::new());
+        let mut driver = None;
+        let mut options = Vec::new();
         for (key, value) in table {
             let value = match value {
                 toml::Value::String(text) => text,

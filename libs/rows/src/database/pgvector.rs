@@ -148,7 +148,8 @@ impl DatabaseAddress {
                 DataType::Utf8 | DataType::LargeUtf8 | DataType::Utf8View => {}
                 other if is_list_of_numbers(other) => {}
                 other => {
-                    let (name, kind) = (&column.name, column.kind.name());
+                    let name = &column.name;
+                    let kind = column.kind.name();
                     let reason =
                         format!("column '{name}' is {other}, and a {kind} needs one list of numbers per row");
                     return Err(RowsError::file(self, reason));
@@ -204,7 +205,8 @@ impl VectorColumn {
         let Some(lists) = lists else { return Ok(()) };
         let lists =
             cast(lists, &DataType::new_list(DataType::Float64, true)).map_err(|error| error.to_string())?;
-        let (name, kind) = (&self.name, self.kind.name());
+        let name = &self.name;
+        let kind = self.kind.name();
         for (row, vector) in lists.as_list::<i32>().iter().enumerate() {
             let Some(vector) = vector else { continue };
             if let Some(dimensions) = self.dimensions.filter(|dimensions| *dimensions != vector.len()) {

@@ -89,7 +89,8 @@ fn plain_column(column: &ArrayRef, from: &Field, to: &DataType, cents: f64) -> R
     match (from.data_type(), to, column.as_list_opt::<i32>()) {
         (DataType::List(from), DataType::List(to), Some(lists)) if is_uuid(from) || is_money(from) => {
             let values = plain_column(lists.values(), from, to.data_type(), cents)?;
-            let (offsets, nulls) = (lists.offsets().clone(), lists.nulls().cloned());
+            let offsets = lists.offsets().clone();
+            let nulls = lists.nulls().cloned();
             Ok(Arc::new(ListArray::try_new(Arc::clone(to), offsets, values, nulls)?))
         }
         _ => cast(column, to),

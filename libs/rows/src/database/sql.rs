@@ -16,7 +16,8 @@ pub(super) fn split(table: &str) -> (Option<&str>, &str) {
 /// Removes comments and semicolons after the last word of a query, so that it can stand inside another one. A
 /// query that ends within quotes or a comment stays unchanged.
 pub(super) fn without_end(query: &str) -> &str {
-    let (mut place, mut end) = (0, 0);
+    let mut place = 0;
+    let mut end = 0;
     while let Some(first) = query[place..].chars().next() {
         let Some((length, is_word)) = token(&query[place..], first) else { return query };
         place += length;
@@ -62,7 +63,8 @@ fn token(rest: &str, first: char) -> Option<(usize, bool)> {
 
 /// Length of a comment, which may contain other comments.
 fn comment(rest: &str) -> Option<usize> {
-    let (mut place, mut depth) = (0, 0);
+    let mut place = 0;
+    let mut depth = 0;
     loop {
         let next = place + rest[place..].find(['/', '*'])?;
         match rest.get(next..next + 2) {

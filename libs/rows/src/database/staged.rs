@@ -247,7 +247,8 @@ impl DatabaseAddress {
             statements.push(format!("DELETE FROM {table}{}", self.where_clause(session)));
         }
         for (place, piece) in pieces.iter().enumerate() {
-            let (columns, from) = (self.schema(session, piece)?, session.name(piece));
+            let columns = self.schema(session, piece)?;
+            let from = session.name(piece);
             let of_table = |name: &str| known.as_ref().and_then(|known| known.field_with_name(name).ok());
             let value = |field: &FieldRef| match vectors.iter().find(|column| column.name == *field.name()) {
                 Some(column) => column.value(),
@@ -273,7 +274,8 @@ impl DatabaseAddress {
                 let selected = selected.join(", ");
                 statements.push(format!("CREATE TABLE {table} AS SELECT {selected} FROM {from} WHERE 1 = 0"));
             }
-            let (names, values) = (names.join(", "), values.join(", "));
+            let names = names.join(", ");
+            let values = values.join(", ");
             statements.push(format!("INSERT INTO {table} ({names}) SELECT {values} FROM {from}"));
         }
         statements.extend(self.bad_rows_statements(session, target, &pieces));

@@ -40,7 +40,8 @@ fn read(file: &[u8]) -> (&'static str, Option<Picture>) {
 
 /// Returns an object with the format, the size in pixels, the brightness and the length of each file.
 pub(super) fn facts<'a>(files: impl Iterator<Item = Option<&'a [u8]>>) -> Result<ArrayRef> {
-    let (mut formats, mut numbers) = (Vec::new(), [const { Vec::new() }; 4]);
+    let mut formats = Vec::new();
+    let mut numbers = [const { Vec::new() }; 4];
     for file in files.map(|file| file.filter(|file| !file.is_empty())) {
         let (format, picture) = file.map(read).unzip();
         let of_picture = |number: fn(&Picture) -> f64| picture.as_ref()?.as_ref().map(number);

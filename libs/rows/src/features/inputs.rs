@@ -49,14 +49,19 @@ pub async fn read(
     quarantine: &Quarantine,
 ) -> Result<TableInputs, RowsError> {
     let mut batches = source.read(&mapping.fed(inputs), &[]).await?;
-    let (mut parts, mut limit, mut seen) = (Vec::new(), u64::MAX, 0);
-    let (mut rows, mut bytes, mut rows_max) = (0, 0, ROWS_MAX);
+    let mut parts = Vec::new();
+    let mut limit = u64::MAX;
+    let mut seen = 0;
+    let mut rows = 0;
+    let mut bytes = 0;
+    let mut rows_max = ROWS_MAX;
     while let Some(batch) = batches.next().await {
         let batch = batch?;
         let draws: Vec<u64> = (seen..seen + batch.len() as u64).map(scrambled).collect();
         seen += batch.len() as u64;
         for part in convert(&batch, &draws, limit, (inputs, &mapping.feeds), quarantine)? {
-            (rows, bytes) = (rows + part.draws.len(), bytes + part.bytes());
+            rows += part.draws.len();
+            bytes += part.bytes();
             if part.columns.iter().any(|(_, column)| files::are_facts(column)) {
                 rows_max = FILE_ROWS_MAX;
             }
@@ -70,7 +75,8 @@ pub async fn read(
             bytes = parts.iter().map(Part::bytes).sum();
         }
     }
-    let (mut sources, mut tables) = (BTreeMap::new(), Vec::new());
+    let mut sources = BTreeMap::new();
+    let mut tables = Vec::new();
     for (input, feed) in inputs.iter().zip(&mapping.feeds) {
         if let InputColumns::Columns(columns) = feed {
             tables.push(input.name.as_str());
@@ -79,7 +85,8 @@ pub async fn read(
             );
         }
     }
-    let (mut survey, mut features) = (Survey::default(), FeatureSet::default());
+    let mut survey = Survey::default();
+    let mut features = FeatureSet::default();
     let columns = || parts.iter().flat_map(|part| &part.columns);
     columns().try_for_each(|(name, column)| survey.add(name, column))?;
     let known = inputs.iter().filter(|input| input.categories.is_some()).map(|input| input.name.clone());
@@ -99,7 +106,8 @@ fn convert(
     (inputs, feeds): (&[ColumnSpec], &[InputColumns]),
     quarantine: &Quarantine,
 ) -> Result<Vec<Part>, RowsError> {
-    let (all, mut is_kept) = (placed.fed()?, draws.iter().map(|draw| *draw <= limit).collect::<Vec<bool>>());
+    let all = placed.fed()?;
+    let mut is_kept = draws.iter().map(|draw| *draw <= limit).collect::<Vec<bool>>();
     loop {
         let kept: Vec<usize> = (0..is_kept.len()).filter(|row| is_kept[*row]).collect();
         if kept.is_empty() {
@@ -113,7 +121,8 @@ fn convert(
             Err(wrong) => {
                 for (row, (column, reason)) in wrong {
                     let row = kept[row];
-                    let (origin, values) = (placed.origin(row), placed.values(row));
+                    let origin = placed.origin(row);
+                    let values = placed.values(row);
                     quarantine.take(BadRow { origin, column: Some(column), reason, values })?;
                     is_kept[row] = false;
                 }
@@ -125,7 +134,8 @@ fn convert(
 fn parts(values: &[InputValues<'_>], inputs: &[ColumnSpec], draws: &[u64]) -> Result<Vec<Part>, RowsError> {
     let is_list = |input: &&ColumnSpec| !matches!(input.row_axes(), [] | [1]);
     let lists: Vec<String> = inputs.iter().filter(is_list).map(|input| input.name.clone()).collect();
-    let (mut parts, mut begin) = (Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut begin = 0;
     while begin < draws.len() {
         let rows = values.iter().map(|values| values.alike_from(begin, draws.len())).min().unwrap_or(1);
         let tensor = |values: &InputValues<'_>| {

@@ -35,7 +35,8 @@ impl Vocabulary {
 
     /// `None` for a text without words.
     pub(super) fn unknown_share(&self, text: &str) -> Option<f64> {
-        let (mut all, mut unknown) = (0_u32, 0_u32);
+        let mut all = 0_u32;
+        let mut unknown = 0_u32;
         for word in words(text) {
             all += 1;
             unknown += u32::from(

@@ -73,7 +73,8 @@ pub async fn take(
                     return Err(RowsError::Refused(reason.to_owned()));
                 }
                 let inputs = values.iter().map(|values| values.tensor(0..rows.num_rows())).collect();
-                let (decisions, versions) = (texts(&rows, "decision")?, texts(&rows, "version")?);
+                let decisions = texts(&rows, "decision")?;
+                let versions = texts(&rows, "version")?;
                 return Ok(Cases { rows: as_parquet(&rows)?, decisions, versions, inputs, unfit });
             }
         };
@@ -82,7 +83,8 @@ pub async fn take(
             .map(|(_, (column, _))| format!("a value of '{column}' has another type or shape"));
         unfit = unfit.or(first);
         let fits: BooleanArray = (0..rows.num_rows()).map(|row| Some(!wrong.contains_key(&row))).collect();
-        (rows, asked) = (filter_record_batch(&rows, &fits)?, filter_record_batch(&asked, &fits)?);
+        rows = filter_record_batch(&rows, &fits)?;
+        asked = filter_record_batch(&asked, &fits)?;
     }
     Ok(Cases { unfit, ..Cases::default() })
 }
@@ -90,8 +92,8 @@ pub async fn take(
 /// Gives each input one column, from all that have held its name. The logged columns that feed none keep their names.
 fn by_own_names(given: &StructArray, inputs: &[ColumnSpec]) -> Result<IndexMap<String, ArrayRef>, RowsError> {
     let named = given.fields().iter().map(|field| field.name().clone());
-    let (mut others, mut columns) =
-        (named.zip(given.columns().iter().cloned()).collect::<IndexMap<_, _>>(), IndexMap::new());
+    let mut others = named.zip(given.columns().iter().cloned()).collect::<IndexMap<_, _>>();
+    let mut columns = IndexMap::new();
     for input in inputs {
         let Holding { own, respelled } = holding(given.fields(), &input.name);
         // Another spelling may be another input.

@@ -92,7 +92,9 @@ pub(super) struct Holding<'a> {
 
 pub(super) fn holding<'a>(fields: &'a [FieldRef], name: &str) -> Holding<'a> {
     // Without a column of exactly this name, all that collide with it are meant.
-    let (own, wanted, mut found) = (suffixed(name), folded(name), Holding::default());
+    let own = suffixed(name);
+    let wanted = folded(name);
+    let mut found = Holding::default();
     let has_own = fields.iter().any(|field| *field.name() == own);
     let first_letter = |name: &str| name.chars().find(|it| it.is_alphanumeric()).filter(char::is_ascii);
     let first = first_letter(name);

@@ -78,7 +78,8 @@ impl RowCondition {
 
     /// The columns and values of `PATH = VALUE` and `PATH IN (VALUES)`, where such a part alone makes the condition true.
     pub fn ids(&self) -> Vec<(String, Vec<String>)> {
-        let (mut parts, mut ids) = (vec![&self.expr], Vec::new());
+        let mut parts = vec![&self.expr];
+        let mut ids = Vec::new();
         while let Some(part) = parts.pop() {
             match (part, equality(part)) {
                 (Expr::Nested(inner), _) => parts.push(inner),
@@ -424,9 +425,12 @@ fn equality(expr: &Expr) -> Option<(&[Ident], Vec<Literal>)> {
 /// SQL that is true if a column has one of the values, or a list with one. `None` if the column cannot hold
 /// any of them.
 fn equal(column: &str, kind: &DataType, values: &[Literal], hash: &Hash) -> Option<String> {
-    let (mut column, mut kind, mut depth) = (column.to_owned(), kind, 0);
+    let mut column = column.to_owned();
+    let mut kind = kind;
+    let mut depth = 0;
     while let DataType::List(element) = kind {
-        (kind, depth) = (element.data_type(), depth + 1);
+        kind = element.data_type();
+        depth += 1;
     }
     let values: BTreeSet<String> = values.iter().flat_map(|value| value.of_type(kind, hash)).collect();
     if values.is_empty() {
@@ -462,7 +466,8 @@ impl Others<'_> {
             ));
         }
         for Column { sql, field, .. } in columns {
-            let (mut kind, mut texts) = (storable(field.data_type()), sql);
+            let mut kind = storable(field.data_type());
+            let mut texts = sql;
             if matches!(kind, DataType::List(_)) {
                 texts = format!("array_to_string({texts}, ' ')");
             }

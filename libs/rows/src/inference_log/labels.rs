@@ -107,7 +107,8 @@ async fn planned(
     predictions: DataFrame,
     wanted: &str,
 ) -> Result<DataFrame, RowsError> {
-    let (mut labels, mut feedback) = (Vec::new(), BTreeSet::new());
+    let mut labels = Vec::new();
+    let mut feedback = BTreeSet::new();
     for LoggedTables { model, tables } in recordings {
         for (place, _) in tables.iter().filter_map(|table| table.rsplit_once('/')) {
             labels.push(format!("{place}/{LABELS_FOLDER}/{model}"));

@@ -82,7 +82,8 @@ pub(super) fn held_among<'a>(fields: &[&'a FieldRef]) -> PhysicalColumns<'a> {
         fields.iter().map(|field| (field.name().to_ascii_lowercase(), *field)).collect();
     let mut held = PhysicalColumns::with_capacity(fields.len());
     for &field in fields {
-        let (name, data_type) = (field.name().to_ascii_lowercase(), field.data_type());
+        let name = field.name().to_ascii_lowercase();
+        let data_type = field.data_type();
         let first = name.strip_suffix(&format!("_{}", type_name(data_type)));
         let first = first.and_then(|first| by_name.get(first).copied());
         let told = first.filter(|first| first.data_type() != data_type).unwrap_or(field);

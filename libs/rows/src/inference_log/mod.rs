@@ -152,7 +152,8 @@ mod tests {
         let of = |decision: &str, customer| one(decision, 1, vec![customer]);
         let number = of("number", singles("customer", 0, &[1, 1], &[17.0]));
         table.append(&piece(1), InferenceLogRows::Predictions(vec![number])).await.unwrap();
-        let (same, hash) = (text("customer", &[1], "17"), text("customer", &[1], &format!("{:A<22}", "17")));
+        let same = text("customer", &[1], "17");
+        let hash = text("customer", &[1], &format!("{:A<22}", "17"));
         let other = of("other", text("customer", &[1], "18"));
         let rows = InferenceLogRows::Predictions(vec![of("text", same), of("hash", hash), other]);
         table.append(&piece(2), rows.clone()).await.unwrap();

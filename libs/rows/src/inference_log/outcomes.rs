@@ -73,7 +73,8 @@ impl InferenceLogTable {
     ) -> Result<(), RowsError> {
         let mut files = self.named_files().await?.into_iter().peekable();
         while files.peek().is_some() {
-            let (mut index, mut indexed) = (Index::new(), Vec::new());
+            let mut index = Index::new();
+            let mut indexed = Vec::new();
             while let Some(file) =
                 files.next_if(|_| index.values().map(HashMap::len).sum::<usize>() < IDS_AT_ONCE)
             {
@@ -133,7 +134,8 @@ impl InferenceLogTable {
             let stays = |outcome: &Option<Outcome>| Some(outcome.as_ref().and_then(goes) != Some(true));
             Ok(outcomes(batch)?.iter().map(stays).collect())
         };
-        let (rows, mut has_expired) = (self.read(files).await?, false);
+        let rows = self.read(files).await?;
+        let mut has_expired = false;
         let mut batches = rows.clone().execute_stream().await?;
         while !has_expired && let Some(batch) = batches.next().await {
             has_expired = staying(&batch?)?.false_count() > 0;

@@ -110,7 +110,8 @@ impl RowModel for WithParameters {
             return self.run_alike(inputs, objects.first().copied().unwrap_or_default());
         }
         let starts: Vec<Vec<usize>> = inputs.iter().map(|input| row_starts(input, objects.len())).collect();
-        let (mut first, mut answers) = (0, Vec::new());
+        let mut first = 0;
+        let mut answers = Vec::new();
         for alike in objects.chunk_by(|one, other| one == other) {
             let rows = first..first + alike.len();
             first = rows.end;
@@ -151,7 +152,8 @@ fn rows_of(tensor: &Tensor, starts: &[usize], rows: &Range<usize>) -> Tensor {
 /// Joins the outputs of several runs; `None` if they differ in more than their rows.
 fn joined(answers: &[Vec<Tensor>]) -> Option<Vec<Tensor>> {
     let output = |(place, first): (usize, &Tensor)| {
-        let (mut shape, mut raw) = (first.shape.clone(), first.raw.to_vec());
+        let mut shape = first.shape.clone();
+        let mut raw = first.raw.to_vec();
         for answer in &answers[1..] {
             let part = answer.get(place).filter(|part| {
                 part.element == first.element

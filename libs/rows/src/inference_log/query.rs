@@ -230,7 +230,8 @@ async fn with_tables(
     recordings: &[LoggedTables],
     named: Option<&[String]>,
 ) -> Result<(SessionContext, HashMap<String, SchemaRef>, Option<DataFrame>), RowsError> {
-    let (mut context, mut schemas) = (None, HashMap::new());
+    let mut context = None;
+    let mut schemas = HashMap::new();
     let mut common = None;
     let is_named = |model: &String| named.is_none_or(|named| named.contains(model));
     let (first, others): (Vec<_>, Vec<_>) = recordings.iter().partition(|it| is_named(&it.model));
@@ -294,7 +295,8 @@ pub(super) async fn joined(
     tables: &[String],
     named: &[&str],
 ) -> Result<Option<(Arc<dyn TableProvider>, SchemaRef)>, RowsError> {
-    let (mut files, mut columns) = (Vec::new(), Vec::new());
+    let mut files = Vec::new();
+    let mut columns = Vec::new();
     for address in tables {
         if let Some((of_table, schema)) = InferenceLogTable::at(address)?.files().await? {
             files.push(of_table);
@@ -394,7 +396,8 @@ impl Writer {
         let Some(format) = format else {
             return Ok(Self::Shown { rows: Vec::new(), schema: Arc::clone(schema), count: 0 });
         };
-        let (file, is_lines) = (File::create(out)?, format == SinkFormat::Ndjson);
+        let file = File::create(out)?;
+        let is_lines = format == SinkFormat::Ndjson;
         let encoder = Box::new(FileEncoder::new(format, schema, Path::new(""), Box::new(file.try_clone()?))?);
         // The array is written to a second file, while the lines still exist.
         let bytes_max = spare_bytes(out.parent().unwrap_or(out))? / if is_lines { 2 } else { 1 };

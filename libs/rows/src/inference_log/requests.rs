@@ -286,7 +286,8 @@ fn predictions(recorded: &[LoggedRequest], table: &Schema) -> Result<RecordBatch
         columns.push(("item", Arc::new(StringArray::from_iter(rows().map(|row| row?.item.as_deref())))));
     }
     add_named(&mut columns, "parameters", recorded, |one| &one.parameters, table)?;
-    let (mut groups, mut rest) = (Vec::new(), recorded);
+    let mut groups = Vec::new();
+    let mut rest = recorded;
     while let Some(first) = rest.first() {
         let (group, after) = rest.split_at(rest.len().min(first.joined + 1));
         groups.push(JoinedRequests { first, rows: group.iter().map(|one| one.rows).sum() });

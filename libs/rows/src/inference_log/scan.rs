@@ -357,7 +357,8 @@ impl Iterator for Batches {
             column.as_struct_opt()?.column_by_name(name).cloned()
         };
         let fields = self.paths.iter().map(|paths| paths.iter().filter_map(array).collect()).collect();
-        let (position, rows) = (self.position, batch.num_rows());
+        let position = self.position;
+        let rows = batch.num_rows();
         self.position += rows;
         Some(Ok(LogBatch { position, rows, fields }))
     }
@@ -369,7 +370,8 @@ pub(crate) fn for_each_batch(
     fields: &[LogField],
     take: impl Fn(usize, LogBatch) -> Result<(), RowsError> + Sync,
 ) -> Result<(), RowsError> {
-    let (runtime, failure) = (tokio::runtime::Handle::current(), std::sync::OnceLock::new());
+    let runtime = tokio::runtime::Handle::current();
+    let failure = std::sync::OnceLock::new();
     let read = |(index, group): (usize, &RowGroup)| {
         runtime.block_on(group.read(fields, None))?.try_for_each(|batch| take(index, batch?))
     };

@@ -91,7 +91,8 @@ fn tensor(field: &FieldRef, values: &ArrayRef) -> Result<(Tensor, Vec<bool>), Ro
             (Element::Bytes, raw)
         }
     };
-    let (name, shape) = (field.name().clone(), vec![converted.len() as i64]);
+    let name = field.name().clone();
+    let shape = vec![converted.len() as i64];
     let is_present = (0..converted.len()).map(|row| converted.is_valid(row)).collect();
     Ok((Tensor { name, element, shape, raw: raw.into(), classes: None }, is_present))
 }

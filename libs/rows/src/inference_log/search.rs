@@ -106,7 +106,8 @@ pub(super) async fn translated(
     rows: &DataFrame,
     condition: &RowCondition,
 ) -> Result<TableCondition, RowsError> {
-    let (schema, mut parts) = (rows.schema().inner(), BTreeMap::new());
+    let schema = rows.schema().inner();
+    let mut parts = BTreeMap::new();
     for part in condition.of(schema)?.of_requests {
         let decisions = |which: &str, holds: &str| {
             let condition = parse_condition(rows, &format!("\"row\" {which} 0 AND ({part}) IS {holds}"))?;
@@ -117,7 +118,8 @@ pub(super) async fn translated(
             [("TRUE", "NOT TRUE", "OR decision IN"), ("NOT TRUE", "TRUE", "AND decision NOT IN")]
         {
             // The rows that match are usually few, so they are the side that the join keeps in memory.
-            let (firsts, later) = (decisions("=", first)?, decisions(">", others)?);
+            let firsts = decisions("=", first)?;
+            let later = decisions(">", others)?;
             let differing = if first == "TRUE" {
                 firsts.intersect_distinct(later)
             } else {
@@ -156,18 +158,18 @@ impl SearchResult {
         let mut has_any = false;
         while let Some(batch) = matching.next().await {
             let batch = batch?;
-            let (decisions, ids) =
-                (cast(batch.column(0), &DataType::Utf8)?, cast(batch.column(1), &DataType::Utf8)?);
-            let (times, places) =
-                (cast(batch.column(2), &DataType::Int64)?, cast(batch.column(3), &DataType::Int64)?);
+            let decisions = cast(batch.column(0), &DataType::Utf8)?;
+            let ids = cast(batch.column(1), &DataType::Utf8)?;
+            let times = cast(batch.column(2), &DataType::Int64)?;
+            let places = cast(batch.column(3), &DataType::Int64)?;
             let texts = decisions.as_string::<i32>().iter().zip(ids.as_string::<i32>());
             let numbers = times.as_primitive::<Int64Type>().iter().zip(places.as_primitive::<Int64Type>());
             for (((decision, request_id), (time, row)), item_key) in
                 texts.zip(numbers).zip(batch.column(4).as_string::<i32>())
             {
                 let request = self.requests.entry(decision.unwrap_or_default().to_owned()).or_default();
-                (request.request_id, request.time) =
-                    (request_id.map(str::to_owned), time.unwrap_or_default());
+                request.request_id = request_id.map(str::to_owned);
+                request.time = time.unwrap_or_default();
                 let row = row.and_then(|row| u32::try_from(row).ok());
                 request.rows.extend(row);
                 request.item_keys.extend(row.zip(item_key.map(str::to_owned)));

@@ -21,7 +21,8 @@ pub(super) async fn find(
     context: &SessionContext,
     table: Arc<dyn TableProvider>,
 ) -> Result<Replacements, RowsError> {
-    let (schema, mut found): (SchemaRef, _) = (table.schema(), Replacements::new());
+    let schema: SchemaRef = table.schema();
+    let mut found = Replacements::new();
     let held = layout::held(&schema, "inputs");
     let mut others = HashMap::<&str, Vec<(&str, &DataType)>>::new();
     for ((name, data_type), field) in held.iter().filter(|((name, _), field)| name != *field) {

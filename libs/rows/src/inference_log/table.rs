@@ -169,7 +169,8 @@ impl InferenceLogTable {
     /// Adds the rows of a piece. If the piece is already in the table, nothing happens. Returns the number of request
     /// parameters that were left out, because the table has too many columns for them.
     pub async fn append(&self, piece: &RunKey, mut rows: InferenceLogRows) -> Result<usize, RowsError> {
-        let (mut outcome, mut left_out) = (Ok(()), 0);
+        let mut outcome = Ok(());
+        let mut left_out = 0;
         for _ in 0..TRIES_MAX {
             // A commit may have succeeded although it returned an error. Each attempt checks that first.
             outcome = self.try_to_append(piece, &mut rows, &mut left_out).await;
@@ -274,7 +275,8 @@ impl InferenceLogTable {
     /// Deletes the rows that match the condition from all files, including those that no commit names.
     /// Returns their number.
     pub async fn forget(&self, condition: &RowCondition, writers: Writers) -> Result<u64, RowsError> {
-        let (mut forgotten, _lock) = (0, self.lock(REWRITING, File::lock).await?);
+        let mut forgotten = 0;
+        let _lock = self.lock(REWRITING, File::lock).await?;
         let changed = || RowsError::Storage {
             path: self.folder.name.clone(),
             reason: "another node has changed the table meanwhile; repeat this".to_owned().into(),
@@ -386,7 +388,8 @@ impl InferenceLogTable {
         mut rows: impl Stream<Item = Result<RecordBatch, RowsError>> + Unpin,
         changes: bool,
     ) -> Result<bool, RowsError> {
-        let (table, wrong) = (self.existing().await?, |error| self.wrong(&error));
+        let table = self.existing().await?;
+        let wrong = |error| self.wrong(&error);
         // A commit notices only the changes after this moment.
         if !names_all(&table, files).map_err(wrong)? {
             return Ok(false);

@@ -206,7 +206,8 @@ fn main_column<'a>(
     by_name: &HashMap<&str, &'a FieldRef>,
     by_lower_case: &HashMap<String, &'a FieldRef>,
 ) -> Option<&'a FieldRef> {
-    let (name, data_type) = (field.name(), field.data_type());
+    let name = field.name();
+    let data_type = field.data_type();
     let first = name.strip_suffix(&format!("_{}", type_name(data_type)));
     let first =
         first.and_then(|first| by_name.get(first).or_else(|| by_lower_case.get(&first.to_ascii_lowercase())));

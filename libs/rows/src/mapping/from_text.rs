@@ -21,7 +21,8 @@ pub(super) struct Numbers {
 }
 
 pub(super) fn read(texts: &StringArray, element: Element) -> Numbers {
-    let (mut wrong, mut missing) = (Reasons::new(), 0);
+    let mut wrong = Reasons::new();
+    let mut missing = 0;
     // Nearly all values are plain numbers, which `$plain` reads; `$parse` knows all other forms.
     macro_rules! read {
         ($builder:ty, $plain:expr, $parse:expr, $words:expr) => {{

@@ -217,7 +217,8 @@ pub fn plan(all: &[FieldRef], inputs: &[ColumnSpec], options: &MapOptions) -> Re
             feeds[place] = Some(feed);
         }
         _ => {
-            let (first, missing) = (&inputs[missing[0]].name, missing.iter());
+            let first = &inputs[missing[0]].name;
+            let missing = missing.iter();
             let missing = listed(missing.map(|place| inputs[*place].name.as_str()));
             let description = format!("no columns are called like these inputs of the model: {missing}");
             return Err(RowsError::quoting(

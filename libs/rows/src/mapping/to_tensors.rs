@@ -120,7 +120,8 @@ fn widen(
 ) -> Result<Widened, RowsError> {
     let floats = ColumnSpec { element: Element::Fp64, ..spec.clone() };
     let (columns, still_unfit) = input_values(batch, &floats, names, &mut 0)?;
-    let (mut needed_by, mut too_large) = (Vec::new(), Vec::new());
+    let mut needed_by = Vec::new();
+    let mut too_large = Vec::new();
     for row in 0..batch.num_rows() {
         let mut numbers = columns.iter().flat_map(|column| {
             &column.elements.as_primitive::<Float64Type>().values()[column.range(row..row + 1)]
@@ -149,14 +150,16 @@ fn input_values(
     names: &[String],
     missing: &mut usize,
 ) -> Result<(Vec<ColumnValues>, WrongRows), RowsError> {
-    let (mut columns, mut wrong) = (Vec::with_capacity(names.len()), WrongRows::new());
+    let mut columns = Vec::with_capacity(names.len());
+    let mut wrong = WrongRows::new();
     for name in names {
         let (place, field) = batch
             .schema_ref()
             .fields()
             .find(name)
             .ok_or_else(|| RowsError::Refused(format!("the rows have no column '{name}'")))?;
-        let (column, kind) = (batch.column(place), written_as(field));
+        let column = batch.column(place);
+        let kind = written_as(field);
         let (values, reasons) =
             column_values(column, kind, spec, names.len(), missing).map_err(|reason| {
                 RowsError::Unusable(
@@ -390,7 +393,8 @@ fn lists(column: &ArrayRef) -> Option<(Vec<usize>, ArrayRef)> {
         }
         _ => return None,
     };
-    let (first, last) = (offsets.first().copied()?, offsets.last().copied()?);
+    let first = offsets.first().copied()?;
+    let last = offsets.last().copied()?;
     let offsets = offsets.into_iter().map(|offset| offset - first).collect();
     Some((offsets, values.slice(first, last - first)))
 }
@@ -508,7 +512,8 @@ fn arrow_type(element: Element) -> DataType {
 /// Indexes of the values that the conversion has changed. Floats may be rounded, as they are in training;
 /// whole numbers must stay the same.
 fn changed(before: &ArrayRef, after: &ArrayRef) -> Vec<usize> {
-    let (source, target) = (before.data_type(), after.data_type());
+    let source = before.data_type();
+    let target = after.data_type();
     if source == target || source == &DataType::Null {
         return Vec::new();
     }
@@ -520,9 +525,11 @@ fn changed(before: &ArrayRef, after: &ArrayRef) -> Vec<usize> {
     }
     if is_rounded || source.is_floating() || source.is_decimal() {
         let (Some(old), Some(new)) = (as_numbers(before), as_numbers(after)) else { return Vec::new() };
-        let (old, new) = (old.as_primitive::<Float64Type>(), new.as_primitive::<Float64Type>());
+        let old = old.as_primitive::<Float64Type>();
+        let new = new.as_primitive::<Float64Type>();
         let differs = |place: &usize| {
-            let (old, new) = (old.value(*place), new.value(*place));
+            let old = old.value(*place);
+            let new = new.value(*place);
             if is_rounded { old.is_finite() && !new.is_finite() } else { old != new }
         };
         return (0..before.len())

@@ -33,7 +33,8 @@ impl<Class: Clone + PartialEq> ScoresByClass<Class> {
 
 /// The lowest and the highest score, without the rows that may be missed.
 fn bulk(mut scores: Vec<f64>) -> (f64, f64) {
-    let (missed, last) = (scores.len() / MISS_AMONG, scores.len() - 1);
+    let missed = scores.len() / MISS_AMONG;
+    let last = scores.len() - 1;
     let mut at = |rank: usize| *scores.select_nth_unstable_by(rank, f64::total_cmp).1;
     (at(missed), at(last - missed))
 }

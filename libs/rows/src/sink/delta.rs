@@ -105,7 +105,8 @@ impl DeltaSink {
                 (writer.map_err(wrong)?, (0..columns.len()).collect(), columns)
             }
         };
-        let (schema, target) = (writer.arrow_schema(), target.clone());
+        let schema = writer.arrow_schema();
+        let target = target.clone();
         Ok(Self {
             folder,
             target,
@@ -299,7 +300,8 @@ fn places_of(path: &str, table: &Schema, rows: &Schema) -> Result<Vec<usize>, Ro
         let place = rows
             .index_of(name)
             .map_err(|_| format!("the table has a column '{name}', and the answers have none"))?;
-        let (values, kept) = (rows.field(place).data_type(), column.data_type());
+        let values = rows.field(place).data_type();
+        let kept = column.data_type();
         if fits(values, kept) {
             Ok(place)
         } else {

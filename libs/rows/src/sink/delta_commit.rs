@@ -84,7 +84,9 @@ pub(super) async fn commit(
     run: Option<&RunKey>,
 ) -> Result<(), RowsError> {
     let wrong = |error| RowsError::storage(&folder.name, error);
-    let (mut races, mut failures, mut failed) = (0, 0, None);
+    let mut races = 0;
+    let mut failures = 0;
+    let mut failed = None;
     loop {
         let table = delta::writable(folder, target).await?;
         if let Some(table) = &table
@@ -139,7 +141,8 @@ async fn try_to_commit(
             .with_commit_properties(properties);
         return created.await.map(drop);
     };
-    let (snapshot, replaces) = (table.snapshot()?, target.existing == Some(IfExists::Replace));
+    let snapshot = table.snapshot()?;
+    let replaces = target.existing == Some(IfExists::Replace);
     if replaces {
         actions.extend(
             delta::files_in(table, target).iter().map(|file| Action::Remove(file.remove_action(true))),

@@ -35,7 +35,8 @@ impl FileSink {
         if existing == Some(IfExists::Append) {
             return Err(wrong(&"rows are appended to folders and Delta tables, not to a file"));
         }
-        let (path, name) = (Path::new(address), name_of(address));
+        let path = Path::new(address);
+        let name = name_of(address);
         let folder = is_in_bucket(address).then(|| Folder::open(&address[..address.len() - name.len()]));
         let folder = folder.transpose()?;
         let is_once = existing == Some(IfExists::Refuse);

@@ -75,7 +75,8 @@ impl FolderSink {
         target: &SinkTarget,
         schema: SchemaRef,
     ) -> Result<Self, RowsError> {
-        let (existing, binding) = (target.existing, PartitionBinding::new(target.partition(), schema));
+        let existing = target.existing;
+        let binding = PartitionBinding::new(target.partition(), schema);
         require_empty(&folder, existing, "").await?;
         let run = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos());
         let mut sink = Self {

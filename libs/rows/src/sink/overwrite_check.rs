@@ -118,7 +118,8 @@ mod tests {
 
     #[test]
     fn addresses_of_buckets_are_compared_whole() {
-        let (to, read) = ("s3://lake/scores/", "s3://lake/scores/day=1/a.parquet");
+        let to = "s3://lake/scores/";
+        let read = "s3://lake/scores/day=1/a.parquet";
         assert!(is_same_address(to, read, true) && !is_same_address("s3://lake/score/", read, true));
         assert!(is_same_address(read, read, false) && !is_same_address(read, "s3://sea/a.parquet", false));
     }

@@ -163,7 +163,8 @@ mod tests {
 
     /// Returns the rows that are read back, and the number of row groups.
     fn written(batches: &[RecordBatch]) -> (RecordBatch, usize) {
-        let (out, schema) = (tempfile::tempfile().unwrap(), batches[0].schema());
+        let out = tempfile::tempfile().unwrap();
+        let schema = batches[0].schema();
         let mut file = ParquetFile::new(Box::new(out.try_clone().unwrap()), &schema).unwrap();
         for batch in batches {
             file.write(batch).unwrap();

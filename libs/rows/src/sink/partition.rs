@@ -84,7 +84,8 @@ impl PartitionBinding {
         }
         let mut columns = Vec::new();
         for field in self.whole.fields() {
-            let (name, data_type) = (field.name(), field.data_type());
+            let name = field.name();
+            let data_type = field.data_type();
             let bound = self.partition.0.iter().find(|(column, _)| column == name);
             let values = match bound {
                 Some((_, value)) => typed(value.as_deref(), data_type)

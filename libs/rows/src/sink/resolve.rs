@@ -69,7 +69,8 @@ impl SinkTarget {
                 ));
             }
         }
-        (self.destination, self.format) = (Destination::Folder(root), Some(SinkFormat::Delta));
+        self.destination = Destination::Folder(root);
+        self.format = Some(SinkFormat::Delta);
         Ok(())
     }
 
@@ -87,7 +88,8 @@ impl SinkTarget {
         self.placement.warning = unused.columns().last().map(|column| {
             format!("this folder becomes a Delta table of its own; with `partitionBy: [{column}]` or --partition-by, it becomes a partition of one table")
         });
-        (self.destination, self.placement.partition) = (Destination::Folder(root.to_owned()), partition);
+        self.destination = Destination::Folder(root.to_owned());
+        self.placement.partition = partition;
         Ok(())
     }
 
@@ -167,7 +169,8 @@ impl SinkTarget {
             Destination::Table(table) => table.written().to_owned(),
             Destination::Stdout | Destination::File(_) => return None,
         };
-        let (partition_by, partition) = (self.partition_by.clone(), self.partition().clone());
+        let partition_by = self.partition_by.clone();
+        let partition = self.partition().clone();
         Some(PlannedTarget {
             to,
             format: self.format,

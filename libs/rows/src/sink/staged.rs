@@ -106,9 +106,13 @@ impl StagedSink {
         if let Destination::Table(table) = &target.destination {
             let destination = table.to_string();
             let (sender, receiver) = sync_channel(BATCHES_AHEAD);
-            let (table, of_run, name) = (table.clone(), run.clone(), piece.to_owned());
+            let table = table.clone();
+            let of_run = run.clone();
+            let name = piece.to_owned();
             let taken = spawn_blocking(move || table.stage(&of_run, &name, schema, receiver.into_iter()));
-            let (run, piece, kind) = (run.clone(), piece.to_owned(), Kind::Table(sender, taken));
+            let run = run.clone();
+            let piece = piece.to_owned();
+            let kind = Kind::Table(sender, taken);
             return Ok(Self { folder: None, destination, binding, run, piece, kind });
         }
         let (folder, format) = target.shared_folder()?;
@@ -126,7 +130,9 @@ impl StagedSink {
                 )?))
             }
         };
-        let (destination, run, piece) = (folder.name.clone(), run.clone(), piece.to_owned());
+        let destination = folder.name.clone();
+        let run = run.clone();
+        let piece = piece.to_owned();
         Ok(Self { folder: Some(folder), destination, binding, run, piece, kind })
     }
 
@@ -228,7 +234,8 @@ pub async fn stage_input(
         return Ok(None);
     }
     let (_, folder, _) = opened(target).await?;
-    let (from, name) = (from?, run.staged(&staged_name(target, "input", SinkFormat::Parquet)));
+    let from = from?;
+    let name = run.staged(&staged_name(target, "input", SinkFormat::Parquet));
     let file = folder.temp_file(&name)?;
     block_in_place(|| from.export(rows.query.as_deref(), file.path()))?;
     folder.put_file(&name, file).await?;
@@ -399,8 +406,8 @@ async fn commit_files(
     }
     folder.remove(vec![DONE.to_owned()]).await?;
     for piece in pieces {
-        let (from, to) =
-            (run.staged(&staged_name(target, piece, format)), format!("{ours}{piece}.{}", format.ending()));
+        let from = run.staged(&staged_name(target, piece, format));
+        let to = format!("{ours}{piece}.{}", format.ending());
         if !folder.rename(&from, &to).await? && !folder.has(&to).await? {
             if folder.has(&run.receipt()).await? {
                 // Another process has committed the run. Later runs may even have replaced its output.
@@ -438,7 +445,8 @@ async fn remove_half_shown(folder: &Folder, run: &RunKey) -> Result<(), RowsErro
 async fn tidy(folder: &Folder, run: &RunKey) -> Result<(), RowsError> {
     let begin = format!("{STAGING}/{}-", run.job);
     // The folder of this run is empty by now, but on a local disk it still exists.
-    let (mut left, mut marks) = (BTreeSet::from([run.number]), Vec::new());
+    let mut left = BTreeSet::from([run.number]);
+    let mut marks = Vec::new();
     for name in folder.below(STAGING).await? {
         let Some(rest) = name.strip_prefix(&begin) else { continue };
         let number = rest.split(['/', '.']).next().and_then(|number| number.parse::<i64>().ok());
@@ -552,7 +560,8 @@ mod tests {
     #[test]
     fn local_runs_leave_the_tables_of_each_other_alone() {
         let run = |job: &str, number| RunKey { job: job.to_owned(), number };
-        let (hour, week) = (3_600_000_000_000, 7 * 24 * 3_600_000_000_000);
+        let hour = 3_600_000_000_000;
+        let week = 7 * 24 * 3_600_000_000_000;
         let now = 10 * week;
         assert!(!run(LOCAL, now).has_outlived(now - hour));
         assert!(run(LOCAL, now).has_outlived(now - week - hour));
@@ -616,7 +625,8 @@ mod tests {
                 Some(IfExists::Replace),
             );
             let target = target.unwrap().partitioned_by(vec!["dt".to_owned()]).unwrap();
-            let (run, pieces) = (RunKey { job: job.to_owned(), number: day.into() }, ["0".to_owned()]);
+            let run = RunKey { job: job.to_owned(), number: day.into() };
+            let pieces = ["0".to_owned()];
             stage(&target, &run, &pieces[0], &[value]).await;
             commit(&target, &run, &pieces).await.unwrap();
         };

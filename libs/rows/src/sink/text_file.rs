@@ -44,8 +44,10 @@ impl TextFile {
     }
 
     pub(super) fn write(&mut self, rows: &RecordBatch) -> Result<(), RowsError> {
-        let (rows, lines) = (unmarked_text::shown(rows)?, self.lines);
-        let (count, share) = (rows.num_rows(), rows.num_rows().div_ceil(cores::count()).max(SHARED_ROWS));
+        let rows = unmarked_text::shown(rows)?;
+        let lines = self.lines;
+        let count = rows.num_rows();
+        let share = rows.num_rows().div_ceil(cores::count()).max(SHARED_ROWS);
         let parts = (0..count).step_by(share).map(|begin| rows.slice(begin, share.min(count - begin)));
         for text in cores::on_all(parts.collect(), |part: RecordBatch| lines.formatted(&part, false)) {
             self.out.write_all(&text?)?;
@@ -99,7 +101,8 @@ fn flat(rows: &RecordBatch) -> Result<RecordBatch, RowsError> {
 pub(crate) fn as_json(field: &FieldRef, column: &ArrayRef) -> Result<ArrayRef, RowsError> {
     let options = EncoderOptions::default();
     let mut encoder = make_encoder(field, column, &options)?;
-    let (mut cells, mut text) = (StringBuilder::new(), Vec::new());
+    let mut cells = StringBuilder::new();
+    let mut text = Vec::new();
     for row in 0..column.len() {
         if encoder.is_null(row) {
             cells.append_null();

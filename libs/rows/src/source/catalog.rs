@@ -147,7 +147,8 @@ impl Catalog {
             let files = self.converted.as_ref().map_or(&self.files, |converted| &converted.files);
             let (table, origins, bucket) = ParquetTable::new(files, slices, &self.found, &self.partitions)?;
             let rows = slices.iter().map(|slice| slice.rows.end - slice.rows.start).sum();
-            let (table, known_rows) = (Arc::new(table), Some(rows));
+            let table = Arc::new(table);
+            let known_rows = Some(rows);
             let folder = self.converted.as_ref().map(|converted| Arc::clone(&converted.folder));
             return Ok(CatalogTable { table, origins, bucket, known_rows, bytes: 0, bytes_read, folder });
         };
@@ -276,7 +277,8 @@ impl Plan {
 
     /// A plan with a single part, for the whole answer of a database.
     pub fn of_database() -> Self {
-        let (format, parts) = (InputFormat::Parquet, vec![Vec::new()]);
+        let format = InputFormat::Parquet;
+        let parts = vec![Vec::new()];
         Self {
             format,
             schema: String::new(),
@@ -320,7 +322,9 @@ impl Plan {
     pub(super) async fn part(&self, part: usize) -> Result<(Catalog, Vec<Slice>), RowsError> {
         let damaged = || RowsError::Refused(format!("the plan has no part {part}"));
         let slices = self.parts.get(part).ok_or_else(damaged)?;
-        let (mut files, mut rows, mut read) = (Vec::new(), Vec::new(), Vec::new());
+        let mut files = Vec::new();
+        let mut rows = Vec::new();
+        let mut read = Vec::new();
         for (place, slice) in slices.iter().enumerate() {
             let planned = self.files.get(slice.file).ok_or_else(damaged)?;
             let file = InputFile::known(&planned.name, planned.size)?;
@@ -335,7 +339,8 @@ impl Plan {
         let schema: SchemaRef = StreamReader::try_new(Cursor::new(schema), None)?.schema();
         let partitions = self.partitions.iter().map(PartitionColumn::from_plan).collect();
         let found = TableSummary { schema, declared: None, rows, row_bytes: self.row_bytes };
-        let (format, converted) = (self.format, Converted::of(self.format, &files).await?);
+        let format = self.format;
+        let converted = Converted::of(self.format, &files).await?;
         Ok((Catalog { format, files, converted, found, partitions, notes: Vec::new() }, read))
     }
 

@@ -43,7 +43,8 @@ impl FileFilter {
     }
 
     fn takes(&self, table: &Schema, file: &LogicalFileView) -> bool {
-        let (values, path) = (file.partition_values_map(), file.path());
+        let values = file.partition_values_map();
+        let path = file.path();
         let matches = |(name, pattern): &(String, Pattern)| {
             pattern.matches(values.get(name).and_then(Option::as_deref).unwrap_or_default())
         };
@@ -66,7 +67,8 @@ pub(super) async fn of(address: &str, wanted: &BTreeSet<Vec<String>>) -> Result<
         let reason = "its files call the columns by other names (column mapping), which is not read; copy it into a table without that first, with CREATE TABLE … AS SELECT";
         return Err(RowsError::file(address, reason));
     }
-    let (schema, columns) = (snapshot.snapshot().arrow_schema(), snapshot.metadata().partition_columns());
+    let schema = snapshot.snapshot().arrow_schema();
+    let columns = snapshot.metadata().partition_columns();
     let filters = Vec::from_iter(wanted.iter().map(|segments| FileFilter::of(segments, columns)));
     let above = files::partitions(&Path::new(address).join("file"));
     let file = |file: LogicalFileView| {

@@ -139,7 +139,8 @@ impl PartitionStream for ImageScan {
 
     fn execute(&self, _context: Arc<TaskContext>) -> SendableRecordBatchStream {
         let mut builder = RecordBatchReceiverStream::builder(Arc::clone(&self.schema), 1);
-        let (sender, scan) = (builder.tx(), self.clone());
+        let sender = builder.tx();
+        let scan = self.clone();
         builder.spawn_blocking(move || {
             let mut unread = 0..scan.files.len();
             while let Some(batch) = scan.next_batch(&mut unread)? {
@@ -157,7 +158,9 @@ impl PartitionStream for ImageScan {
 impl ImageScan {
     /// `unread` are the indexes of the remaining files. Blocking.
     fn next_batch(&self, unread: &mut impl Iterator<Item = usize>) -> Result<Option<RecordBatch>, RowsError> {
-        let (mut indexes, mut images, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut indexes = Vec::new();
+        let mut images = Vec::new();
+        let mut bytes = 0;
         while images.len() < BATCH_ROWS && bytes < BATCH_BYTES {
             let Some(index) = unread.next() else { break };
             if let Some(image) = self.read(&self.files[index])? {

@@ -227,7 +227,8 @@ impl Source {
             Arc::clone(&bytes_read),
         );
         let table = Arc::new(table);
-        let (bucket, folder) = (None, None);
+        let bucket = None;
+        let folder = None;
         let opened = CatalogTable { table, origins, bucket, known_rows: None, bytes: 0, bytes_read, folder };
         Ok(Self { notes, ..Self::over(opened, selection, 0..u64::MAX).await? })
     }
@@ -331,7 +332,8 @@ impl Source {
     /// Returns a function that tells the share of the text files read so far, from 0 to 1; `None` for other
     /// formats.
     pub fn share_read(&self) -> impl Fn() -> Option<f64> + Send + use<> {
-        let (bytes, bytes_read) = (self.bytes, Arc::clone(&self.bytes_read));
+        let bytes = self.bytes;
+        let bytes_read = Arc::clone(&self.bytes_read);
         move || (bytes > 0).then(|| bytes_read.load(Ordering::Relaxed) as f64 / bytes as f64)
     }
 
@@ -464,7 +466,8 @@ impl RowStream {
         };
         let passed = self.passed;
         self.passed += batch.num_rows() as u64;
-        let (layout, origins) = (Arc::clone(&self.layout), self.origins.clone());
+        let layout = Arc::clone(&self.layout);
+        let origins = self.origins.clone();
         Some(Ok(PlacedBatch { batch, layout, origins, passed }))
     }
 }

@@ -18,7 +18,8 @@ const SPARK_LOG: &str = "_spark_metadata";
 pub(super) async fn refuse_among(address: &str, files: &[InputFile]) -> Result<(), RowsError> {
     let listed = files.iter().filter(|file| file.name != address && file.name.ends_with(".parquet"));
     let folders = Vec::from_iter(BTreeSet::from_iter(listed.map(|file| above_partitions(&file.name))));
-    let (mut checked, mut roots) = (BTreeSet::new(), BTreeSet::new());
+    let mut checked = BTreeSet::new();
+    let mut roots = BTreeSet::new();
     let mut found = Vec::new();
     for some in folders.chunks(CHECKS_AT_ONCE) {
         let check = |folder| {

@@ -38,7 +38,8 @@ pub(super) async fn open(from: &[String], form: &CsvForm) -> Result<Option<(Stri
             None => return Ok(None),
         },
     };
-    let (of, form) = (name.clone(), form.clone());
+    let of = name.clone();
+    let form = form.clone();
     // While this waits for the first rows, Ctrl-C must still end the command.
     let begun = tokio::task::spawn_blocking(move || {
         let source: ByteSource = match pipe {

@@ -22,7 +22,9 @@ pub(super) fn by_rows(rows: &[u64], rows_max: u64) -> Vec<Vec<Slice>> {
     let all: u64 = rows.iter().sum();
     let parts = all.div_ceil(rows_max.max(1)).max(1);
     let each = all.div_ceil(parts).max(1);
-    let (mut cut, mut part, mut room) = (Vec::new(), Vec::new(), each);
+    let mut cut = Vec::new();
+    let mut part = Vec::new();
+    let mut room = each;
     for (file, rows) in rows.iter().copied().enumerate() {
         let mut from = 0;
         while from < rows {

@@ -218,7 +218,8 @@ impl<'a> Setup<'a> {
     }
 
     fn reader_context(&self) -> ReaderContext {
-        let (tokens, resets) = (Arc::clone(&self.tokens), Arc::clone(&self.resets));
+        let tokens = Arc::clone(&self.tokens);
+        let resets = Arc::clone(&self.resets);
         ReaderContext { tokens, rebalances: Rebalances::default(), resets }
     }
 
@@ -271,7 +272,8 @@ impl<'a> Setup<'a> {
         let each = (SAMPLE_MESSAGES / unfinished.max(1)).max(4);
         partitions.set_all_offsets(Offset::OffsetTail(each as i64))?;
         reader.assign(&partitions)?;
-        let (mut messages, mut bytes) = (Vec::new(), 0);
+        let mut messages = Vec::new();
+        let mut bytes = 0;
         while unfinished > 0 && bytes < SAMPLE_BYTES_MAX && Instant::now() < deadline {
             match reader.poll(POLL_TIMEOUT) {
                 Some(Ok(message)) => {
@@ -346,7 +348,8 @@ impl<'a> Setup<'a> {
             return None;
         }
         let client: AdminClient<DefaultClientContext> = self.config(brokers).create().ok()?;
-        let (options, wanted) = (AdminOptions::new(), [ResourceSpecifier::Topic(topic)]);
+        let options = AdminOptions::new();
+        let wanted = [ResourceSpecifier::Topic(topic)];
         let options = options.request_timeout(Some(SETTINGS_TIMEOUT));
         let described = futures::executor::block_on(client.describe_configs(&wanted, &options)).ok()?;
         let settings = described.into_iter().next()?.ok()?;

@@ -147,7 +147,9 @@ impl<'a> Exchange<'a> {
             None if messages.is_empty() => return self.accept_partitions(status),
             None => self.score(scorer, &messages),
             Some((mut earlier, results)) => {
-                let (dead, exchange, written) = (results.dead, &*self, &earlier);
+                let dead = results.dead;
+                let exchange = &*self;
+                let written = &earlier;
                 let is_full = messages.len() >= self.at_once;
                 let (committed, scored) = std::thread::scope(|scope| {
                     let committing = scope.spawn(move || {
@@ -195,7 +197,8 @@ impl<'a> Exchange<'a> {
 
     /// Starts to read the partitions that the group has offered. The others are paused until then.
     fn accept_partitions(&self, status: &mut StreamStatus) -> Result<(), BatchError> {
-        let (reader, rebalances) = (&self.reader, &self.reader.context().rebalances);
+        let reader = &self.reader;
+        let rebalances = &self.reader.context().rebalances;
         let unusable = |error: KafkaError| BatchError::Reconnect(describe_error(&error));
         rebalances.take_error().map_or(Ok(()), Err).map_err(unusable)?;
         let Some(offered) = rebalances.offered() else { return Ok(()) };
@@ -226,7 +229,8 @@ impl<'a> Exchange<'a> {
             asked.map(Cow::Borrowed).collect()
         };
         let asked: Vec<&OwnedMessage> = asked.iter().map(AsRef::as_ref).collect();
-        let (begun, mut before_commit) = (Instant::now(), Vec::new());
+        let begun = Instant::now();
+        let mut before_commit = Vec::new();
         let mut answers = answer(scorer, &asked, &mut before_commit)?.into_iter();
         let answers = messages.iter().map(|message| {
             let next =
@@ -282,7 +286,8 @@ impl<'a> Exchange<'a> {
     /// If partitions are taken away, the rest of the pending batch is scored again, because its counts include their
     /// messages.
     fn gather(&mut self, status: &mut StreamStatus) -> Result<Vec<OwnedMessage>, BatchError> {
-        let (ahead, has_work) = (std::mem::take(&mut self.ahead), self.pending.get_mut().is_some());
+        let ahead = std::mem::take(&mut self.ahead);
+        let has_work = self.pending.get_mut().is_some();
         let mut batch = self.read(ahead, has_work);
         if let Some((earlier, _)) = self.pending.get_mut().take_if(|_| batch.has_lost_partitions()) {
             batch.put_back(earlier);
@@ -431,7 +436,8 @@ impl<'a> Exchange<'a> {
 
     /// Has the messages read again, and those that were read after them.
     fn go_back(&mut self, messages: &[OwnedMessage], why: String) -> BatchError {
-        let (ahead, mut first) = (std::mem::take(&mut self.ahead), HashMap::new());
+        let ahead = std::mem::take(&mut self.ahead);
+        let mut first = HashMap::new();
         for message in messages.iter().chain(&ahead) {
             first.entry((message.topic(), message.partition())).or_insert_with(|| message.offset());
         }
@@ -452,7 +458,9 @@ impl<'a> Exchange<'a> {
         let pending = (scored + self.ahead.len()) as u64;
         // The lag leaves out offered partitions, so it cannot show that the wait for them is over.
         let why = if self.reader.context().rebalances.has_offer() { "" } else { why };
-        let (group, oldest_ms, why) = (self.group.to_owned(), self.oldest_ms, why.to_owned());
+        let group = self.group.to_owned();
+        let oldest_ms = self.oldest_ms;
+        let why = why.to_owned();
         if thread.ask(Progress { group, positions, pending, oldest_ms, why }) {
             self.oldest_ms = 0;
         }
@@ -509,7 +517,8 @@ mod tests {
 
     #[test]
     fn slow_models_get_few_messages_at_once_and_fast_ones_many() {
-        let (slow, fast) = (Duration::from_secs(10), Duration::from_millis(20));
+        let slow = Duration::from_secs(10);
+        let fast = Duration::from_millis(20);
         assert_eq!(next_size(64, 64, slow), 32);
         assert_eq!(next_size(1, 1, slow), 1);
         assert_eq!(next_size(64, 64, fast), 256);

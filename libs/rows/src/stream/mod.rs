@@ -219,8 +219,10 @@ fn exchange_for_ever(
     scorer: &mut dyn MessageScorer,
     say: &mut dyn FnMut(&StreamStatus),
 ) -> ! {
-    let (mut status, mut tried) = (StreamStatus::default(), SendAttempts::new());
-    let (mut backoff, mut said) = (Backoff::new(TRY_AGAIN_MIN, TRY_AGAIN_MAX), Instant::now());
+    let mut status = StreamStatus::default();
+    let mut tried = SendAttempts::new();
+    let mut backoff = Backoff::new(TRY_AGAIN_MIN, TRY_AGAIN_MAX);
+    let mut said = Instant::now();
     let mut early_deletion = None;
     say(&status);
     loop {
@@ -246,7 +248,8 @@ fn exchange_for_ever(
             }
             if let Some(measured) = status_thread.take() {
                 if let Some(lag) = measured.lag {
-                    (status.lag, status.partitions) = (lag, measured.partitions);
+                    status.lag = lag;
+                    status.partitions = measured.partitions;
                 }
                 if measured.solved.is_some_and(|why| why == status.why) {
                     status.why.clear();

@@ -21,7 +21,8 @@ pub fn parse_properties(text: &str) -> Result<BTreeMap<String, String>, RowsErro
         }
         let refused = |why: &str| RowsError::Refused(format!("line {number}: {why}"));
         let (name, value) = line.split_once('=').ok_or_else(|| refused("expected name=value"))?;
-        let (name, value) = (name.trim(), value.trim());
+        let name = name.trim();
+        let value = value.trim();
         let checked = if registry::is_of_registry(name) {
             registry::check_name(name)
         } else {

@@ -20,7 +20,9 @@ pub(super) struct Letter<'a> {
 }
 
 pub(super) fn place_of(message: &OwnedMessage) -> String {
-    let (topic, partition, offset) = (message.topic(), message.partition(), message.offset());
+    let topic = message.topic();
+    let partition = message.partition();
+    let offset = message.offset();
     format!("the message is at {topic}, partition {partition}, offset {offset}")
 }
 
@@ -115,7 +117,8 @@ pub(super) mod tests {
     use super::*;
 
     pub fn message(offset: i64, value: Option<&[u8]>) -> OwnedMessage {
-        let (key, topic) = (Some(b"ada".to_vec()), "payments".to_owned());
+        let key = Some(b"ada".to_vec());
+        let topic = "payments".to_owned();
         OwnedMessage::new(value.map(<[u8]>::to_vec), key, topic, Timestamp::NotAvailable, 2, offset, None)
     }
 

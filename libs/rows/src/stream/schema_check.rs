@@ -20,7 +20,8 @@ pub fn check_output_schemas(
     let Some(settings) = RegistrySettings::of(&stream.properties).map_err(text)? else {
         return Ok(SchemaCheck::default());
     };
-    let ((brokers, from), (_, to)) = (topic(&stream.from).map_err(text)?, topic(&stream.to).map_err(text)?);
+    let (brokers, from) = topic(&stream.from).map_err(text)?;
+    let (_, to) = topic(&stream.to).map_err(text)?;
     // If the brokers are down, the newest schema that is registered for the input topic is used.
     let messages = Setup::of(stream, true).map_err(text)?.newest_messages(brokers, from).unwrap_or_default();
     let messages: Vec<_> = messages.iter().map(registry::with_id_in_value).collect();

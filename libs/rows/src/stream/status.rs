@@ -49,9 +49,11 @@ impl StatusThread {
         from: (&'s str, &'s str),
         to: (&'s str, &'s str),
     ) -> Self {
-        let ((progress, asked), (answers, measured)) = (sync_channel::<Progress>(1), sync_channel(2));
+        let (progress, asked) = sync_channel::<Progress>(1);
+        let (answers, measured) = sync_channel(2);
         scope.spawn(move || {
-            let (mut retention, mut observer) = (Retention::default(), None);
+            let mut retention = Retention::default();
+            let mut observer = None;
             for Progress { group, positions, pending, oldest_ms, why } in asked {
                 retention.consider(to.1, oldest_ms, || setup.kept_ms(to.0, to.1));
                 if observer.as_ref().is_none_or(|(known, _)| *known != group) {
@@ -103,7 +105,8 @@ fn lag(observer: &KafkaConsumer, topic: &str, positions: &TopicPartitionList) ->
     } else {
         observer.committed_offsets(positions.clone(), LOOK_TIMEOUT)?
     };
-    let (ends, begins) = (offsets_of(Offset::End)?, offsets_of(Offset::Beginning)?);
+    let ends = offsets_of(Offset::End)?;
+    let begins = offsets_of(Offset::Beginning)?;
     let of_partition = |one: &rdkafka::topic_partition_list::TopicPartitionListElem<'_>| {
         let find =
             |list: &TopicPartitionList| list.find_partition(topic, one.partition()).map(|it| it.offset());

@@ -33,7 +33,8 @@ fn begun_stream() -> (MockCluster<'static, DefaultProducerContext>, Stream) {
     let brokers = MockCluster::new(1).unwrap();
     brokers.create_topic("rows", 2, 1).unwrap();
     brokers.create_topic("scores", 1, 1).unwrap();
-    let (address, mut config) = (brokers.bootstrap_servers(), ClientConfig::new());
+    let address = brokers.bootstrap_servers();
+    let mut config = ClientConfig::new();
     let writer: BaseProducer = config.set("bootstrap.servers", &address).create().unwrap();
     for (partition, offset) in [0, 1].into_iter().flat_map(|it| [(it, 0), (it, 1), (it, 2)]) {
         let value = format!("{partition}:{offset}");
@@ -73,8 +74,10 @@ fn until_it_waits(exchange: &mut Exchange<'_>, scored: &mut Scored) -> String {
 #[test]
 fn a_stream_waits_for_offsets_that_cannot_be_read_and_continues_at_them() {
     let (brokers, stream) = begun_stream();
-    let (setup, watchdog) = (Setup::of(&stream, false).unwrap(), ClientWatchdog::default());
-    let (mut tried, mut scored) = (SendAttempts::new(), Scored::default());
+    let setup = Setup::of(&stream, false).unwrap();
+    let watchdog = ClientWatchdog::default();
+    let mut tried = SendAttempts::new();
+    let mut scored = Scored::default();
     let mut exchange = Exchange::open(&stream, &setup, &watchdog, &mut tried).unwrap();
     for (error, expected) in [
         (RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN, "offsets cannot be read: "),
@@ -85,7 +88,8 @@ fn a_stream_waits_for_offsets_that_cannot_be_read_and_continues_at_them() {
         assert!(why.contains(expected), "{why}");
         brokers.clear_request_errors(RDKafkaApiKey::OffsetFetch);
     }
-    let (mut status, deadline) = (StreamStatus::default(), Instant::now() + BROKER_TIMEOUT * 2);
+    let mut status = StreamStatus::default();
+    let deadline = Instant::now() + BROKER_TIMEOUT * 2;
     while status.messages < 4 && Instant::now() < deadline {
         let _ = exchange.next(&mut scored, &mut status);
     }

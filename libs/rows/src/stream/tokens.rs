@@ -89,7 +89,8 @@ impl TokenProvider {
     fn ask(&self) -> Result<OAuthToken, Box<dyn Error>> {
         let property = |name: &str| self.properties.get(&format!("{PREFIX}{name}")).map(String::as_str);
         let needed = |name: &str| property(name).ok_or_else(|| format!("{PREFIX}{name} is not set"));
-        let (id, secret) = (needed("client.id")?, needed("client.secret")?);
+        let id = needed("client.id")?;
+        let secret = needed("client.secret")?;
         let mut form = vec![("grant_type", "client_credentials")];
         form.extend(property("scope").map(|scope| ("scope", scope)));
         let client = reqwest::blocking::Client::builder()
@@ -103,7 +104,8 @@ impl TokenProvider {
             .send()
             // The address may contain credentials.
             .map_err(reqwest::Error::without_url)?;
-        let (status, text) = (asked.status(), asked.text().map_err(reqwest::Error::without_url)?);
+        let status = asked.status();
+        let text = asked.text().map_err(reqwest::Error::without_url)?;
         if !status.is_success() {
             let secrets = [secret.to_owned(), STANDARD.encode(format!("{id}:{secret}"))];
             let said: String = redacted(&text, &secrets).chars().take(REFUSAL_CHARACTERS_MAX).collect();

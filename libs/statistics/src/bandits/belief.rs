@@ -60,7 +60,8 @@ impl DensityScale {
             Self::Identity => ScalePoint { value: at, slope: 1.0, ln_value: 0.0, ln_rest: 0.0 },
             Self::Logit => {
                 let common = (-at.abs()).exp().ln_1p();
-                let (ln_value, ln_rest) = (at.min(0.0) - common, -at.max(0.0) - common);
+                let ln_value = at.min(0.0) - common;
+                let ln_rest = -at.max(0.0) - common;
                 ScalePoint { value: ln_value.exp(), slope: (ln_value + ln_rest).exp(), ln_value, ln_rest }
             }
         }
@@ -131,7 +132,8 @@ impl Belief {
     /// range in which it matters.
     pub(crate) fn points(&self) -> Vec<f64> {
         let density = self.density();
-        let (peak, spread) = (self.peak(), self.spread());
+        let peak = self.peak();
+        let spread = self.spread();
         let far = STEPS[STEPS.len() - 1];
         let steps = STEPS.into_iter().chain((1..=DOUBLINGS_MAX).map(|n| far * 2f64.powi(n as i32)));
         let mut points = vec![peak];

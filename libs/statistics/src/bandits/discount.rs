@@ -120,7 +120,8 @@ impl ArmRewards {
     /// All rewards, weighted for the batch `now`. Later batches have the full weight.
     pub fn discounted(&self, discount: &Discount, now: BatchNumber) -> Result<Discounted, BanditError> {
         let overflow = || InferenceError::Overflow { what: "discounted rewards" };
-        let (mut count, mut sum) = (0i128, 0i128);
+        let mut count = 0i128;
+        let mut sum = 0i128;
         for (batch, sums) in &self.batches {
             let weight = i128::from(discount.weight(now.0.saturating_sub(batch.0)));
             let weighed = i128::from(sums.count()).checked_mul(weight);
@@ -251,10 +252,8 @@ mod tests {
             }
 
             prop_assert_eq!(&late, &in_order);
-            let (one, other) = (
-                late.discounted(&discount, BatchNumber(30)).unwrap(),
-                in_order.discounted(&discount, BatchNumber(30)).unwrap(),
-            );
+            let one = late.discounted(&discount, BatchNumber(30)).unwrap();
+            let other = in_order.discounted(&discount, BatchNumber(30)).unwrap();
             prop_assert_eq!(one, other);
         }
     }

@@ -88,7 +88,8 @@ impl Bounds {
         loop {
             let left = 1.0 - fixed.iter().flatten().sum::<f64>();
             let scaled = scaled_to(left, weights, &fixed);
-            let (mut under, mut over) = (0.0, 0.0);
+            let mut under = 0.0;
+            let mut over = 0.0;
             for (share, _) in scaled.iter().zip(&fixed).filter(|(_, fixed)| fixed.is_none()) {
                 under += (self.floor - share).max(0.0);
                 over += (share - self.ceiling).max(0.0);
@@ -174,7 +175,8 @@ mod tests {
             ceiling in 1.0f64..4.0,
         ) {
             let arms = weights.len() as f64;
-            let (floor, ceiling) = (floor / arms, (ceiling / arms).min(1.0));
+            let floor = floor / arms;
+            let ceiling = (ceiling / arms).min(1.0);
             let shares = bounded(floor, ceiling, &weights);
             prop_assert!((shares.iter().sum::<f64>() - 1.0).abs() < 1e-9);
             for (one, share) in weights.iter().zip(&shares) {

@@ -216,7 +216,8 @@ pub fn should_publish(old: &[(ArmId, u32)], new: &[(ArmId, u32)]) -> bool {
     let served = |arms: &[(ArmId, u32)]| -> BTreeMap<ArmId, u32> {
         arms.iter().copied().filter(|(_, parts)| *parts > 0).collect()
     };
-    let (old, new) = (served(old), served(new));
+    let old = served(old);
+    let new = served(new);
     if !old.keys().eq(new.keys()) {
         return true;
     }

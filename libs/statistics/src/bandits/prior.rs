@@ -66,7 +66,8 @@ pub enum RewardModel {
 impl RewardModel {
     /// Belief about an arm after its rewards.
     pub fn belief(&self, arm: ArmId, rewards: &Discounted) -> Result<Belief, BanditError> {
-        let (count, sum) = (rewards.count(), rewards.sum());
+        let count = rewards.count();
+        let sum = rewards.sum();
         match self {
             Self::Bernoulli => {
                 let slack = ROUNDING * count.max(1.0);

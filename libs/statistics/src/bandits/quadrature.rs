@@ -25,7 +25,8 @@ pub(crate) static RULE: LazyLock<GaussLegendre> = LazyLock::new(GaussLegendre::n
 
 impl GaussLegendre {
     fn new() -> Self {
-        let (mut nodes, mut weights) = ([0.0; NODES], [0.0; NODES]);
+        let mut nodes = [0.0; NODES];
+        let mut weights = [0.0; NODES];
         for (i, (node, weight)) in nodes.iter_mut().zip(&mut weights).enumerate() {
             let angle = std::f64::consts::PI * (i as f64 + 0.75) / (NODES as f64 + 0.5);
             let mut x = -angle.cos();
@@ -56,7 +57,8 @@ impl GaussLegendre {
 
     /// The nodes of the panel between `low` and `high`.
     pub(crate) fn nodes(&self, low: f64, high: f64) -> PanelValues {
-        let (middle, half) = (low + (high - low) / 2.0, (high - low) / 2.0);
+        let middle = low + (high - low) / 2.0;
+        let half = (high - low) / 2.0;
         self.nodes.map(|node| middle + half * node)
     }
 

@@ -76,7 +76,8 @@ impl StopCriteria {
                 continue;
             };
             if outlook.samples < self.samples_min {
-                let (arm, have) = (outlook.arm, outlook.samples);
+                let arm = outlook.arm;
+                let have = outlook.samples;
                 waiting.push(UnmetCondition::Samples { arm, have, need: self.samples_min });
             }
             if leading.is_none_or(|(_, highest, _)| best > highest) {

@@ -99,7 +99,8 @@ impl Arm {
 
     /// Whether the density of this arm is relevant in the panel.
     fn reaches(&self, low: f64, high: f64) -> bool {
-        let (first, last) = (self.points[0], self.points[self.points.len() - 1]);
+        let first = self.points[0];
+        let last = self.points[self.points.len() - 1];
         low < last && first < high
     }
 }
@@ -184,7 +185,8 @@ mod tests {
         let beliefs = [normal(0.0, 3.0), normal(5.0, 4.0)];
         let got = standings(&beliefs).unwrap();
         // The difference is normal with mean 5 and deviation 5.
-        let (density, below) = (0.241_970_724_519_143_37, 0.158_655_253_931_457_05);
+        let density = 0.241_970_724_519_143_37;
+        let below = 0.158_655_253_931_457_05;
         assert!((got[0].probability_best - below).abs() < 1e-12);
         assert!((got[1].expected_loss - 5.0 * (density - below)).abs() < 1e-11);
         assert!((got[0].expected_loss - (5.0 + 5.0 * (density - below))).abs() < 1e-11);

@@ -66,7 +66,8 @@ mod tests {
         let ranks = quantile_ranks(200, p99, Alpha::FIVE_PERCENT, 1000.0).unwrap();
         assert!(ranks.lower.unwrap() > 150 && ranks.upper.is_none(), "{ranks:?}");
         let ranks = quantile_ranks(100_000, p99, Alpha::FIVE_PERCENT, 1000.0).unwrap();
-        let (lower, upper) = (ranks.lower.unwrap(), ranks.upper.unwrap());
+        let lower = ranks.lower.unwrap();
+        let upper = ranks.upper.unwrap();
         assert!(98_700 < lower && lower < 99_000 && 99_000 < upper && upper < 99_300, "{ranks:?}");
     }
 

@@ -61,7 +61,8 @@ fn dot(one: &[f64], other: &[f64]) -> f64 {
 impl VectorSum {
     pub fn add(&mut self, hash: u64, vector: &[f64]) {
         if self.count == 0 {
-            (self.length, self.mean) = (vector.len(), vec![0.0; vector.len().min(ELEMENTS_MAX)]);
+            self.length = vector.len();
+            self.mean = vec![0.0; vector.len().min(ELEMENTS_MAX)];
         }
         self.has_other_lengths |= vector.len() != self.length;
         if self.has_other_lengths {
@@ -89,7 +90,8 @@ impl VectorSum {
         if self.count < VECTORS_MIN || self.has_other_lengths {
             return None;
         }
-        let (t1, [t2, t3]) = (self.variance(), self.higher_traces());
+        let t1 = self.variance();
+        let [t2, t3] = self.higher_traces();
         let mean = self.mean.iter().map(|value| *value as f32).collect();
         Some(MeanVector {
             count: self.count,
@@ -113,7 +115,8 @@ impl VectorSum {
         let mut products = vec![vec![0.0; vectors.len()]; vectors.len()];
         for (one, other) in pairs() {
             let product = dot(&vectors[one], &vectors[other]);
-            (products[one][other], products[other][one]) = (product, product);
+            products[one][other] = product;
+            products[other][one] = product;
         }
         let squares: f64 = products.iter().map(|row| dot(row, row)).sum();
         let cubes: f64 = pairs()
@@ -139,7 +142,9 @@ impl MeanVector {
         if current.count < CURRENT_MIN {
             return None;
         }
-        let ([t1, t2, t3], m, n) = (self.traces, self.count as f64, current.count as f64);
+        let [t1, t2, t3] = self.traces;
+        let m = self.count as f64;
+        let n = current.count as f64;
         let apart: f64 =
             self.mean.iter().zip(&current.mean).map(|(one, other)| (f64::from(*one) - other).powi(2)).sum();
         let excess = apart - t1 / m - current.variance() / n;

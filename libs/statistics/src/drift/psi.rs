@@ -40,8 +40,10 @@ impl Summary {
 
 /// Merges bins at the edges that are closest to the deciles. Returns the edge and the count of each.
 fn tenths(bins: &[Bin]) -> Vec<(f64, f64)> {
-    let (tenth, mut counted) = (total(bins) / BINS, 0.0);
-    let (mut merged, mut previous) = (Vec::<(f64, f64)>::new(), None);
+    let tenth = total(bins) / BINS;
+    let mut counted = 0.0;
+    let mut merged = Vec::<(f64, f64)>::new();
+    let mut previous = None;
     for bin in bins {
         let count = bin.count as f64;
         let decile = Some(((counted + count / 2.0) / tenth) as usize);

@@ -61,7 +61,8 @@ fn histogram(reference: &[Bin], sorted: &[f64]) -> Option<BinShares> {
     } else {
         (low, ((high - low) / BINS as f64).max(f64::MIN_POSITIVE), BINS)
     };
-    let (mut bins, mut before) = (Vec::with_capacity(count), [0.0; 2]);
+    let mut bins = Vec::with_capacity(count);
+    let mut before = [0.0; 2];
     for bin in 1..=count {
         let edge = low + width * bin as f64;
         let current = sorted.partition_point(|number| *number <= edge) as f64 / sorted.len() as f64;
@@ -74,10 +75,12 @@ fn histogram(reference: &[Bin], sorted: &[f64]) -> Option<BinShares> {
 
 /// Takes the numbers of each bin to be spread evenly around their mean, with their standard deviation.
 fn share_up_to(bins: &[Bin], limit: f64) -> f64 {
-    let (mut lower, mut count) = (f64::NEG_INFINITY, 0.0);
+    let mut lower = f64::NEG_INFINITY;
+    let mut count = 0.0;
     for bin in bins {
         let reach = 3_f64.sqrt() * bin.deviation;
-        let (from, to) = ((bin.mean - reach).max(lower), (bin.mean + reach).min(bin.edge));
+        let from = (bin.mean - reach).max(lower);
+        let to = (bin.mean + reach).min(bin.edge);
         let part = if limit >= to {
             1.0
         } else if limit <= from {

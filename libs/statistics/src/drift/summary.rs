@@ -181,7 +181,9 @@ fn in_bins(sorted: &[f64], bins: usize) -> Vec<Bin> {
     let least = GROUP_ROWS_MIN as usize;
     let target = sorted.len().div_ceil(bins.max(1)).max(least);
     let are_tied = |one: &f64, next: &f64| next - one <= APART_MIN * one.abs().max(next.abs());
-    let (mut starts, mut begin, mut end) = (vec![0], 0, 0);
+    let mut starts = vec![0];
+    let mut begin = 0;
+    let mut end = 0;
     for tied in sorted.chunk_by(are_tied) {
         let count = end - begin;
         if (count >= target || count >= least && tied.len() >= target) && sorted.len() - end >= least {
@@ -196,12 +198,15 @@ fn in_bins(sorted: &[f64], bins: usize) -> Vec<Bin> {
 
 /// `next` is the first number of the next bin. The edge lies well between the bins, so it is no value of a row.
 fn bin(numbers: &[f64], next: Option<f64>) -> Bin {
-    let (first, last, count) = (numbers[0], numbers[numbers.len() - 1], numbers.len() as u64);
+    let first = numbers[0];
+    let last = numbers[numbers.len() - 1];
+    let count = numbers.len() as u64;
     let edge = next.map_or(f64::INFINITY, |next| shortest(f64::midpoint(last, next), (next - last) / 4.0));
     if first == last {
         return Bin { edge, count, mean: first, deviation: 0.0 };
     }
-    let (mean, deviation) = (numbers.iter().sum::<f64>() / count as f64, deviation(numbers));
+    let mean = numbers.iter().sum::<f64>() / count as f64;
+    let deviation = deviation(numbers);
     Bin {
         edge,
         count,
@@ -219,9 +224,12 @@ fn shortest(number: f64, tolerance: f64) -> f64 {
 /// The largest distance between the distribution functions, at all points where that of the reference is known.
 fn largest_gap(bins: &[Bin], sorted: &[f64]) -> f64 {
     let up_to = |limit: f64| sorted.partition_point(|number| *number <= limit) as f64 / sorted.len() as f64;
-    let (total, mut counted, mut gap) = (total(bins), 0.0, 0.0_f64);
+    let total = total(bins);
+    let mut counted = 0.0;
+    let mut gap = 0.0_f64;
     for bin in bins {
-        let (before, after) = (counted / total, (counted + bin.count as f64) / total);
+        let before = counted / total;
+        let after = (counted + bin.count as f64) / total;
         gap = gap.max((up_to(bin.edge) - after).abs());
         if bin.deviation == 0.0 {
             let slack = (bin.mean.abs() * 4.0 * f64::EPSILON).max(f64::MIN_POSITIVE);
@@ -263,7 +271,9 @@ fn in_categories(counts: &BTreeMap<String, u64>, named_max: usize) -> Summary {
     if other as f64 <= OTHER_SHARE_NEGLIGIBLE * counts.values().sum::<u64>() as f64 {
         return Summary::Categories { named, other };
     }
-    let (mut first, mut second, mut row) = (BTreeMap::new(), BTreeMap::new(), 0_u64);
+    let mut first = BTreeMap::new();
+    let mut second = BTreeMap::new();
+    let mut row = 0_u64;
     for (name, count) in counts {
         let in_first = (row..row + count).filter(|row| scrambled(*row) >> 63 == 0).count() as u64;
         first.insert(name.clone(), in_first);
@@ -289,8 +299,10 @@ pub(super) fn with_other(
     mut other: u64,
     mut current: BTreeMap<String, u64>,
 ) -> (BTreeMap<String, u64>, BTreeMap<String, u64>) {
-    let (before, now) = (named.values().sum::<u64>() + other, current.values().sum::<u64>());
-    let (mut reference, most) = (named.clone(), unnamed_rows_max(named));
+    let before = named.values().sum::<u64>() + other;
+    let now = current.values().sum::<u64>();
+    let mut reference = named.clone();
+    let most = unnamed_rows_max(named);
     for (name, count) in &current {
         let is_frequent =
             *count >= UNNAMED_ROWS_MAX && *count as f64 / now as f64 > 2.0 * most as f64 / before as f64;
@@ -324,7 +336,8 @@ fn categories_p_value(
     divisors: Divisors,
 ) -> Result<f64, InferenceError> {
     let (before, now) = divisors.apply(reference.values().sum(), current.values().sum());
-    let (expected, smaller) = (now / (before + now), before.min(now) / (before + now));
+    let expected = now / (before + now);
+    let smaller = before.min(now) / (before + now);
     let cell = |(name, count): (&String, &u64)| {
         let (earlier, found) = divisors.apply(*count, current.get(name).copied().unwrap_or_default());
         (found, found + earlier)

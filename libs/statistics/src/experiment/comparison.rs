@@ -192,7 +192,8 @@ fn too_few(have: u64, need: u64, units: u64) -> InferenceError {
 /// data one arm has in other strata.
 pub(super) fn shared_totals(control: &ArmSums, arm: &ArmSums) -> Result<(Moments, Moments), InferenceError> {
     let control_strata = control.strata()?;
-    let (mut control_total, mut arm_total) = (Moments::default(), Moments::default());
+    let mut control_total = Moments::default();
+    let mut arm_total = Moments::default();
     for (stratum, sums) in arm.strata()? {
         if let Some(control) = control_strata.get(&stratum) {
             control_total.merge(control)?;

@@ -143,7 +143,8 @@ fn a_failed_guardrail_outweighs_a_better_primary_metric() {
         guardrails: vec![GuardrailSpec { metric: ERRORS, margin: 0.005, alpha: Alpha::FIVE_PERCENT }],
         ..Design::new(CONVERSIONS)
     };
-    let (control, better) = (rates(&[(1, 1000, 10_000)]), rates(&[(1, 1500, 10_000)]));
+    let control = rates(&[(1, 1000, 10_000)]);
+    let better = rates(&[(1, 1500, 10_000)]);
     let exposures = [StratumCounts::new(vec![10_000, 10_000], &[1.0, 1.0]).unwrap()];
     let few_errors = rates(&[(1, 20, 10_000)]);
     for (errors, expected) in [
@@ -236,7 +237,8 @@ fn sums_without_clusters_count_each_reward_as_a_unit() {
         sums
     };
     // This is the example of the manual.
-    let (control, arm) = (unclustered(4_500), unclustered(4_750));
+    let control = unclustered(4_500);
+    let arm = unclustered(4_750);
     let found =
         compare(&CONVERSIONS, &control, &arm, Alpha::FIVE_PERCENT, &AsymptoticSequence::DEFAULT).unwrap();
     assert!((found.interval.upper() - 0.05 - 0.016).abs() < 0.0005, "{found:?}");

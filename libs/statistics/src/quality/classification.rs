@@ -111,7 +111,8 @@ impl ClassSample {
     /// With two classes, a metric needs enough units in its own denominator, and the AUC enough of both classes. With
     /// more, a rare class widens the intervals instead.
     pub(super) fn require_denominator(&self, metric: Metric, units: &Units) -> Result<(), String> {
-        let (rows, first) = (self.labels.len(), self.labels.first().copied().unwrap_or_default());
+        let rows = self.labels.len();
+        let first = self.labels.first().copied().unwrap_or_default();
         let is_of_ranks = matches!(metric, Metric::Auc | Metric::AveragePrecision);
         let needs_positives = self.is_binary() && matches!(metric, Metric::Recall | Metric::Calibration);
         if (is_of_ranks || needs_positives && first == 0) && self.labels.iter().all(|label| *label == first) {
@@ -217,7 +218,8 @@ impl ClassSample {
     /// `None` without predicted classes or labels, and with too many classes.
     #[must_use]
     pub fn confusion(&self) -> Option<ConfusionMatrix> {
-        let (predicted, classes) = (self.predicted.as_ref().ok()?, self.classes.len());
+        let predicted = self.predicted.as_ref().ok()?;
+        let classes = self.classes.len();
         if classes > CLASSES_SHOWN_MAX || predicted.is_empty() {
             return None;
         }
@@ -245,7 +247,8 @@ impl ClassSample {
         }
         let edge = |bin: usize| bin as f64 / CALIBRATION_BINS as f64;
         let bin = |(bin, (rows, hits, sum)): (usize, (u64, u64, f64))| {
-            let (observed, predicted) = (Estimate::share(hits, rows)?, sum / rows as f64);
+            let observed = Estimate::share(hits, rows)?;
+            let predicted = sum / rows as f64;
             Some(CalibrationBin { from: edge(bin), until: edge(bin + 1), rows, predicted, observed })
         };
         bins.into_iter().enumerate().filter_map(bin).collect()
@@ -293,7 +296,9 @@ impl ClassSample {
     fn mean_over_classes(&self, weights: (f64, f64), over: MeanOver) -> Result<Linearized, String> {
         let counts = self.counts()?;
         // For each class that counts: its value, and the inverse of its denominator unless the class is rare.
-        let (mut ratios, mut classes, mut rare_variance) = (vec![(0.0, 0.0); counts.len()], 0.0, 0.0);
+        let mut ratios = vec![(0.0, 0.0); counts.len()];
+        let mut classes = 0.0;
+        let mut rare_variance = 0.0;
         for (class, rows) in counts.iter().enumerate().skip(usize::from(self.is_binary())) {
             let denominator = rows.denominator(weights);
             let is_counted = match over {
@@ -311,8 +316,8 @@ impl ClassSample {
             }
         }
         let term = |(label, predicted): (usize, usize)| {
-            let ((of_label, label_scale), (of_predicted, predicted_scale)) =
-                (ratios[label], ratios[predicted]);
+            let (of_label, label_scale) = ratios[label];
+            let (of_predicted, predicted_scale) = ratios[predicted];
             let as_labelled = (f64::from(label == predicted) - weights.0 * of_label) * label_scale;
             (as_labelled - weights.1 * of_predicted * predicted_scale) / classes
         };
@@ -331,7 +336,8 @@ impl ClassSample {
 
     /// `scores` are those of this sample.
     pub(super) fn ranking(&self, scores: &[f64], class: usize) -> Ranking {
-        let (width, column) = (self.width(), class - usize::from(self.is_binary()));
+        let width = self.width();
+        let column = class - usize::from(self.is_binary());
         Ranking::of(
             self.labels.len(),
             |row| scores[row * width + column],
@@ -346,7 +352,8 @@ impl ClassSample {
         shared: &SharedRanking,
     ) -> Result<Linearized, String> {
         let scores = self.scores.as_ref().map_err(String::clone)?;
-        let (counts, rows) = (self.label_counts(), self.labels.len());
+        let counts = self.label_counts();
+        let rows = self.labels.len();
         let classes: Vec<usize> = (0..counts.len()).filter(|class| counts[*class] > 0).collect();
         if classes.len() < 2 {
             return Err("all labels are of one class".to_owned());

@@ -30,7 +30,8 @@ impl ScoreSums {
     }
 
     pub fn merge(&mut self, other: Self) {
-        let (distance, share) = (other.mean - self.mean, other.rows / (self.rows + other.rows).max(1.0));
+        let distance = other.mean - self.mean;
+        let share = other.rows / (self.rows + other.rows).max(1.0);
         self.squares += other.squares + distance * distance * self.rows * share;
         self.mean += distance * share;
         self.rows += other.rows;
@@ -58,20 +59,26 @@ impl Coverage {
         let labelled = self.classes.iter().map(|class| class.labelled_rows as f64).sum::<f64>();
         let of_all = labelled / rows;
         self.classes.iter().filter(|class| class.rows >= CLASS_ROWS_MIN).find_map(|class| {
-            let (count, with_label) = (class.rows as f64, class.labelled_rows as f64);
-            let (own, others) = (with_label / count, (labelled - with_label) / (rows - count));
+            let count = class.rows as f64;
+            let with_label = class.labelled_rows as f64;
+            let own = with_label / count;
+            let others = (labelled - with_label) / (rows - count);
             let error = (of_all * (1.0 - of_all) * (1.0 / count + 1.0 / (rows - count))).sqrt();
             let difference = (own - others).abs();
             let is_clear = difference > DIFFERENCE_MIN || own.max(others) > RATIO_MIN * own.min(others);
             (is_clear && difference > errors_min * error).then(|| {
-                let (name, own, others) = (class.predicted.escape_debug(), own * 100.0, others * 100.0);
+                let name = class.predicted.escape_debug();
+                let own = own * 100.0;
+                let others = others * 100.0;
                 format!("it is {own:.1}% for the predicted class {name}, and {others:.1}% otherwise")
             })
         })
     }
 
     fn by_score(&self, errors_min: f64) -> Option<String> {
-        let (labelled, unlabelled, mut all) = (self.labelled, self.unlabelled, self.labelled);
+        let labelled = self.labelled;
+        let unlabelled = self.unlabelled;
+        let mut all = self.labelled;
         all.merge(unlabelled);
         let deviation = (all.squares / all.rows).sqrt();
         let error = deviation * (1.0 / labelled.rows + 1.0 / unlabelled.rows).sqrt();

@@ -51,13 +51,15 @@ impl Estimate {
     /// A normally distributed estimate of a metric that lies between `least` and `most`.
     #[must_use]
     pub fn normal(value: f64, standard_error: f64, least: f64, most: f64) -> Self {
-        let (least, most) = (least.max(f64::MIN), most.min(f64::MAX));
+        let least = least.max(f64::MIN);
+        let most = most.min(f64::MAX);
         Self { value, spread: Spread::Normal { error: standard_error, least, most } }
     }
 
     /// `errors` is the number of false positives and false negatives.
     pub(super) fn f1(true_positives: u64, errors: u64) -> Option<Self> {
-        let (hits, trials) = (true_positives as f64, (true_positives + errors) as f64);
+        let hits = true_positives as f64;
+        let trials = (true_positives + errors) as f64;
         (trials > 0.0).then(|| Self { value: 2.0 * hits / (hits + trials), spread: Spread::F1(trials) })
     }
 
@@ -77,7 +79,8 @@ impl Estimate {
     /// show too small a variance, so a term is added that soon vanishes with more. At 0 and 1 the standard error says
     /// nothing, and the value counts as a share of the units.
     pub(super) fn logit(value: f64, standard_error: f64, units: usize) -> Self {
-        let (slope, units) = (value * (1.0 - value), units as f64);
+        let slope = value * (1.0 - value);
+        let units = units as f64;
         let error = (standard_error.powi(2) + slope / (units * units)).sqrt();
         Self { value, spread: if slope > 0.0 { Spread::Logit(error / slope) } else { Spread::Share(units) } }
     }
@@ -105,7 +108,8 @@ impl Estimate {
     #[must_use]
     pub fn interval(&self, alpha: Alpha) -> Interval {
         let z = normal_upper_quantile(alpha.get() / 2.0);
-        let (lower, upper) = (self.end(-z).min(self.value), self.end(z).max(self.value));
+        let lower = self.end(-z).min(self.value);
+        let upper = self.end(z).max(self.value);
         Interval::new(lower, upper).unwrap_or(Interval::UNKNOWN)
     }
 
@@ -147,7 +151,8 @@ fn wilson(share: f64, trials: f64, z: f64) -> f64 {
 
 /// `is_beyond` says whether the interval of so many standard errors is beyond the limit.
 fn smallest_alpha(is_beyond: impl Fn(f64) -> bool) -> f64 {
-    let (mut beyond, mut within) = (0.0, Z_MAX);
+    let mut beyond = 0.0;
+    let mut within = Z_MAX;
     for _ in 0..BISECTIONS {
         let middle = f64::midpoint(beyond, within);
         if is_beyond(middle) { beyond = middle } else { within = middle }

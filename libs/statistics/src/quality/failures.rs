@@ -69,7 +69,8 @@ impl LabelledSample {
 
 impl ClassSample {
     fn give_worst(&mut self, failed: &[bool], other: &Self) {
-        let (width, classes) = (self.width(), self.classes.len());
+        let width = self.width();
+        let classes = self.classes.len();
         let rows = || (0..failed.len()).filter(|row| failed[*row]);
         if let Ok(predicted) = &mut self.predicted {
             rows().for_each(|row| predicted[row] = ((usize::from(self.labels[row]) + 1) % classes) as u16);

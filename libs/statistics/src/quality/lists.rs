@@ -75,7 +75,8 @@ pub fn metrics(lists: &[ListScores], units: &Units) -> MetricValues {
         units.require(lists.len(), "labeled requests", |_| true)?;
         let values = || lists.iter().map(|scores| scores.values[metric]);
         let Linearized { value, terms, .. } = Linearized::mean(values());
-        let (rows, count) = (lists.len(), units.len(lists.len()));
+        let rows = lists.len();
+        let count = units.len(lists.len());
         let error = (units.squares(rows, |row| terms[row]) * bessel(count)).sqrt();
         if !error.is_finite() {
             return Err("the numbers are too large".to_owned());
@@ -102,7 +103,8 @@ pub fn compare(sides: [&[DrawnList]; 2]) -> ListComparison {
     });
     let total =
         |value: fn(&ListScores) -> f64| measured[0].iter().map(|(_, scores)| value(scores)).sum::<f64>();
-    let (dcg, ndcg) = (total(|scores| scores.dcg), total(|scores| scores.values[0]));
+    let dcg = total(|scores| scores.dcg);
+    let ndcg = total(|scores| scores.values[0]);
     let scale = if ndcg > 0.0 { dcg / ndcg } else { 1.0 };
     measured.iter_mut().flatten().for_each(|(_, scores)| scores.values[0] = scores.dcg / scale);
     let all = || measured.iter().flatten().map(|(_, scores)| scores);
@@ -169,7 +171,8 @@ mod tests {
     fn requests(random: &mut StdRng, skill: f64) -> Vec<DrawnList> {
         let mut lists = Vec::new();
         for _ in 0..300 {
-            let (unit, readiness) = (random.random(), random.random::<f64>());
+            let unit = random.random();
+            let readiness = random.random::<f64>();
             for _ in 0..random.random_range(1..8) {
                 let place = if random.random_bool(skill) { 0 } else { random.random_range(0..10) };
                 let gain = f64::from(random.random_bool(readiness / (place + 1) as f64));

@@ -39,7 +39,8 @@ impl Ranking {
     /// There must be fewer than 2³¹ rows.
     pub(super) fn of(rows: usize, score: impl Fn(usize) -> f64, is_in_class: impl Fn(usize) -> bool) -> Self {
         let row_bits = usize::BITS - rows.leading_zeros() + 1;
-        let (mask, mut lost) = ((1 << row_bits) - 1, 0);
+        let mask = (1 << row_bits) - 1;
+        let mut lost = 0;
         let key = |row: usize| {
             let bits = ordered_bits(score(row));
             lost |= bits & mask;
@@ -49,7 +50,8 @@ impl Ranking {
         keys.sort_unstable();
         // Scores of type `float32` lose no bits. Others may differ in those that were cut off, so they get ranks.
         if lost != 0 {
-            let (exact, mut rank) = (|key: u64| ordered_bits(score(((key & mask) >> 1) as usize)), 0_u64);
+            let exact = |key: u64| ordered_bits(score(((key & mask) >> 1) as usize));
+            let mut rank = 0_u64;
             for close in keys.chunk_by_mut(|one, other| one >> row_bits == other >> row_bits) {
                 let has_several = close.len() > 1;
                 close.sort_unstable_by_key(|key| exact(*key));
@@ -84,7 +86,8 @@ impl Ranking {
             self.ties().scan((0.0, 0.0), |(positives, negatives), tie| {
                 let below = (*negatives + tie.negatives / 2.0) / self.negatives;
                 let above = 1.0 - (*positives + tie.positives / 2.0) / self.positives;
-                (*positives, *negatives) = (*positives + tie.positives, *negatives + tie.negatives);
+                *positives += tie.positives;
+                *negatives += tie.negatives;
                 Some((tie, below, above))
             })
         };
@@ -100,14 +103,17 @@ impl Ranking {
     pub(super) fn average_precision(&self, terms: &mut [f64], weight: f64) -> f64 {
         let precisions = || {
             self.ties().scan((self.positives, self.keys.len() as f64), |(positives, rows), tie| {
-                let (precision, flagged) = (*positives / *rows, *rows);
-                (*positives, *rows) = (*positives - tie.positives, *rows - tie.keys.len() as f64);
+                let precision = *positives / *rows;
+                let flagged = *rows;
+                *positives -= tie.positives;
+                *rows -= tie.keys.len() as f64;
                 Some((tie, precision, flagged))
             })
         };
         let mean =
             precisions().map(|(tie, precision, _)| tie.positives * precision).sum::<f64>() / self.positives;
-        let (mut gain, mut loss) = (0.0, 0.0);
+        let mut gain = 0.0;
+        let mut loss = 0.0;
         for (tie, precision, flagged) in precisions() {
             gain += tie.positives / flagged;
             loss += tie.positives / flagged * precision;
@@ -130,13 +136,19 @@ impl Ranking {
         if !has_both_kinds {
             return Vec::new();
         }
-        let (mut points, mut hits, mut false_alarms, mut last_step) = (Vec::new(), 0.0, 0.0, None);
+        let mut points = Vec::new();
+        let mut hits = 0.0;
+        let mut false_alarms = 0.0;
+        let mut last_step = None;
         for tie in self.ties().rev() {
-            (hits, false_alarms) = (hits + tie.positives, false_alarms + tie.negatives);
-            let (recall, false_positive_rate) = (hits / self.positives, false_alarms / self.negatives);
+            hits += tie.positives;
+            false_alarms += tie.negatives;
+            let recall = hits / self.positives;
+            let false_positive_rate = false_alarms / self.negatives;
             let step = Some((f64::midpoint(recall, false_positive_rate) * (POINTS_MAX - 1) as f64) as usize);
             if std::mem::replace(&mut last_step, step) != step {
-                let (threshold, precision) = (score(self.row(tie.keys[0])), hits / (hits + false_alarms));
+                let threshold = score(self.row(tie.keys[0]));
+                let precision = hits / (hits + false_alarms);
                 points.push(CurvePoint { threshold, false_positive_rate, recall, precision });
             }
         }
@@ -172,7 +184,8 @@ mod tests {
             let precision =
                 mean(&|own| 1.0 / (1.0 + count(&outside, &|it| it >= own) / count(&inside, &|it| it >= own)));
 
-            let (ranking, mut terms) = (Ranking::of(90, |row| scores[row], is_in_class), [0.0; 90]);
+            let ranking = Ranking::of(90, |row| scores[row], is_in_class);
+            let mut terms = [0.0; 90];
             assert!((ranking.auc(&mut terms, 1.0) - auc).abs() < 1e-12, "{seed}");
             assert!((ranking.average_precision(&mut terms, 1.0) - precision).abs() < 1e-12, "{seed}");
             assert!(terms.iter().sum::<f64>().abs() < 1e-12, "{seed}");

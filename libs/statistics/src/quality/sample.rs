@@ -129,7 +129,8 @@ impl LabelledSample {
             return Ok(share?.with_design_effect(sample.design_effect(metric, units)));
         }
         let linearized = self.linearized(metric, shared, over)?;
-        let (value, error) = (linearized.value, self.standard_error(metric, &linearized, units)?);
+        let value = linearized.value;
+        let error = self.standard_error(metric, &linearized, units)?;
         Ok(match (metric, self) {
             (Metric::Auc | Metric::AveragePrecision, Self::Classes(sample)) => {
                 let rarest = sample.unit_counts(units).into_iter().filter(|units| *units > 0).min();
@@ -156,10 +157,8 @@ impl LabelledSample {
     ) -> Measured {
         self.require_labels(metric, units)?;
         baseline.require_labels(metric, units)?;
-        let (mut own, other) = (
-            self.linearized(metric, &shared[0], MeanOver::Labelled)?,
-            baseline.linearized(metric, &shared[1], MeanOver::Labelled)?,
-        );
+        let mut own = self.linearized(metric, &shared[0], MeanOver::Labelled)?;
+        let other = baseline.linearized(metric, &shared[1], MeanOver::Labelled)?;
         own.terms.iter_mut().zip(other.terms).for_each(|(term, other)| *term -= other);
         own.value -= other.value;
         own.rare_variance += other.rare_variance;
@@ -199,7 +198,8 @@ impl LabelledSample {
 
     /// Uses sample variances. For the AUC these are taken within each class, which gives DeLong's variance.
     fn standard_error(&self, metric: Metric, linearized: &Linearized, units: &Units) -> Result<f64, String> {
-        let (Linearized { value, terms, rare_variance }, rows) = (linearized, self.len());
+        let Linearized { value, terms, rare_variance } = linearized;
+        let rows = self.len();
         let of_terms = match self {
             Self::Classes(sample) if metric == Metric::Auc => {
                 let factors: Vec<f64> =
@@ -263,7 +263,8 @@ mod tests {
 
     #[test]
     fn repeating_the_rows_of_each_unit_changes_no_interval() {
-        let (scores, labels) = (SCORES.repeat(10), LABELS.repeat(10));
+        let scores = SCORES.repeat(10);
+        let labels = LABELS.repeat(10);
         let once = binary(&scores, &labels).metrics(&Units::default());
         let scores: Vec<f64> = scores.iter().flat_map(|score| [*score; 5]).collect();
         let labels: Vec<u16> = labels.iter().flat_map(|label| [*label; 5]).collect();

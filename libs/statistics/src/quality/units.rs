@@ -16,10 +16,13 @@ impl Units {
     /// Takes the unit of each row. The rows of one unit must be adjacent.
     #[must_use]
     pub fn of(units: impl Iterator<Item = u64>) -> Self {
-        let (mut ends, mut previous, mut rows) = (Vec::new(), None, 0);
+        let mut ends = Vec::new();
+        let mut previous = None;
+        let mut rows = 0;
         for unit in units {
             ends.extend(previous.filter(|previous| *previous != unit).map(|_| rows));
-            (previous, rows) = (Some(unit), rows + 1);
+            previous = Some(unit);
+            rows += 1;
         }
         ends.push(rows);
         Self { ends: if ends.len() < rows as usize { ends } else { Vec::new() } }

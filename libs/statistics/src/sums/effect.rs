@@ -112,7 +112,8 @@ pub fn stratified_difference(control: &ArmSums, treatment: &ArmSums) -> Result<E
         });
     }
 
-    let (mut estimate, mut variance) = (0.0, 0.0);
+    let mut estimate = 0.0;
+    let mut variance = 0.0;
     let mut influence = [0.0; CLUSTERS];
     for (weight, a, b) in strata {
         let share = weight / weight_total;
@@ -240,7 +241,8 @@ mod tests {
             }
             MeanEstimate::of_arm(&sums).unwrap()
         };
-        let (once, often) = (of(1), of(50));
+        let once = of(1);
+        let often = of(50);
         assert!((often.mean - 0.2).abs() < 1e-12 && often.count == 5_000);
         assert!((once.variance - 0.2 * 0.8 / 99.0).abs() < 1e-12, "{once:?}");
         assert!((often.variance - once.variance).abs() < 1e-12, "{often:?}");

@@ -43,7 +43,8 @@ impl Repetition {
             variance += count * mean * (1.0 - mean);
             for (clusters, sums) in clusters.iter_mut().zip(arms) {
                 for (cluster, sums) in sums.clusters_of(*stratum) {
-                    let (cluster, count) = (&mut clusters[usize::from(cluster)], sums.count());
+                    let cluster = &mut clusters[usize::from(cluster)];
+                    let count = sums.count();
                     cluster.count += count as f64;
                     cluster.residual += scaled(sums.sum(), count) - mean * count as f64;
                 }

@@ -33,7 +33,9 @@ struct Residual {
 pub fn observations_needed(control: &ArmSums, arm: &ArmSums) -> Result<u64, InferenceError> {
     let strata = [control.strata()?, arm.strata()?];
     let mut counts = [0.0; 2];
-    let (mut squares, mut between, mut cubes) = (0.0, 0.0, 0.0);
+    let mut squares = 0.0;
+    let mut between = 0.0;
+    let mut cubes = 0.0;
     for (place, sums) in [control, arm].into_iter().enumerate() {
         let mut residuals = [Residual::default(); CLUSTERS];
         for (stratum, total) in &strata[place] {
@@ -84,7 +86,8 @@ mod tests {
 
     /// One in fifty units buys, and each unit sends `comes` requests.
     fn buyers(units: u64, comes: u64) -> ArmSums {
-        let (mut sums, mut random) = (ArmSums::default(), StdRng::seed_from_u64(units));
+        let mut sums = ArmSums::default();
+        let mut random = StdRng::seed_from_u64(units);
         for unit in 0..units {
             let cluster = random.random();
             for _ in 0..comes {

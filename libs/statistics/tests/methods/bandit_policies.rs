@@ -131,7 +131,9 @@ fn a_floor_that_does_not_fit_is_refused() {
 
 #[test]
 fn moves_below_one_per_cent_are_not_worth_an_epoch() {
-    let (a, b, c) = (ArmId(0), ArmId(1), ArmId(2));
+    let a = ArmId(0);
+    let b = ArmId(1);
+    let c = ArmId(2);
     let old = [(a, 500_000), (b, 500_000)];
     assert!(!should_publish(&old, &[(a, 509_999), (b, 490_001)]));
     assert!(should_publish(&old, &[(a, 510_000), (b, 490_000)]));

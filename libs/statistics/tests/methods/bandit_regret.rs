@@ -75,7 +75,8 @@ fn bernoulli(random: &mut StdRng, mean: f64) -> f64 {
 
 /// Normal variable with this mean and a deviation of 1, by Box and Muller.
 fn gaussian(random: &mut StdRng, mean: f64) -> f64 {
-    let (radius, angle): (f64, f64) = (1.0 - random.random::<f64>(), random.random());
+    let radius: f64 = 1.0 - random.random::<f64>();
+    let angle: f64 = random.random();
     mean + (-2.0 * radius.ln()).sqrt() * (std::f64::consts::TAU * angle).cos()
 }
 

@@ -137,7 +137,8 @@ fn simple_bandits_agree_with_mabwiser() {
             let letter = ["a", "b", "c"][first_highest(&index).unwrap()];
             assert_eq!(case.expected["argmax"], letter);
         } else if case.name.starts_with("beta-bernoulli posterior") {
-            let (mut successes, mut failures) = (Vec::new(), Vec::new());
+            let mut successes = Vec::new();
+            let mut failures = Vec::new();
             for rewards in rewards_of(&case.history(), usize::MAX).into_values() {
                 let (a, b) = shapes(&rewards, &Discount::NONE, BatchNumber(0));
                 successes.push(a);

@@ -73,7 +73,8 @@ fn classifiers(random: &mut StdRng, classes: usize, trick: Trick) -> ([LabelledS
     let [LabelledSample::Classes(stable), _] = classifiers_with_noise(random, classes, [0.3; 2], ROWS) else {
         unreachable!()
     };
-    let (mut predicted, mut scores) = (stable.predicted.clone().unwrap(), stable.scores.clone().unwrap());
+    let mut predicted = stable.predicted.clone().unwrap();
+    let mut scores = stable.scores.clone().unwrap();
     let width = scores.len() / ROWS;
     let is_hard = |row: &[f64]| {
         if let [score] = row { (score - 0.5).abs() < 0.15 } else { row.iter().all(|it| *it < 0.5) }
@@ -142,7 +143,9 @@ fn on_same_rows(
         failed.truncate(ROWS - count);
         add_failures(&mut failed, own.excess_over(stable), |row| row as u64);
     }
-    let ([stable, candidate], units, rows) = (samples, Units::default(), failed.len() as u64);
+    let [stable, candidate] = samples;
+    let units = Units::default();
+    let rows = failed.len() as u64;
     let has_one_class_left = candidate.lost_classes(&stable, &units).is_one_left;
     let account = LabelAccount {
         with_label: rows,

@@ -60,11 +60,15 @@ fn difference(successes: [u64; 2], trials: u64) -> Effect {
 fn peeking_at_a_z_test_deceives_and_an_always_valid_test_does_not() {
     const PER_LOOK: u64 = 200;
     let sequence = AsymptoticSequence::DEFAULT;
-    let (mut by_z, mut by_sequence, mut by_interval) = (0, 0, 0);
+    let mut by_z = 0;
+    let mut by_sequence = 0;
+    let mut by_interval = 0;
     for experiment in 0..EXPERIMENTS {
         let mut random = Random::seeded(1, experiment);
-        let (mut a, mut b) = (0, 0);
-        let (mut z_says, mut interval_says) = (false, false);
+        let mut a = 0;
+        let mut b = 0;
+        let mut z_says = false;
+        let mut interval_says = false;
         let mut sequence_p = RunningPValue::default();
         for look in 1..=LOOKS {
             for _ in 0..PER_LOOK {
@@ -142,7 +146,8 @@ fn rates_are_covered_from_the_first_trial_on() {
     for (simulation, rate) in [(10, 0.005), (11, 0.1), (12, 0.5)] {
         let looks = growing_looks(1, 2000);
         let misses = share_of(600, simulation, |mut random| {
-            let (mut successes, mut trials) = (0, 0);
+            let mut successes = 0;
+            let mut trials = 0;
             looks.iter().any(|look| {
                 while trials < *look {
                     successes += u64::from(random.happens(rate));
@@ -161,7 +166,8 @@ fn bounded_means_are_covered_from_the_first_value_on() {
     let mean = 1.0 / 3.0;
     let looks = growing_looks(1, 600);
     let misses = share_of(400, 20, |mut random| {
-        let (mut sum, mut seen) = (0.0, 0);
+        let mut sum = 0.0;
+        let mut seen = 0;
         looks.iter().any(|look| {
             while seen < *look {
                 sum += random.uniform().powi(2);
@@ -178,7 +184,8 @@ fn differences_of_skewed_means_are_covered_from_a_hundred_observations_on() {
     // The values have an exponential distribution, which is far from normal. The true difference is 0.2.
     let looks = growing_looks(AsymptoticSequence::OBSERVATIONS_MIN, 5000);
     let misses = share_of(1000, 30, |mut random| {
-        let (mut seen, mut sums) = (0, [(0.0, 0.0); 2]);
+        let mut seen = 0;
+        let mut sums = [(0.0, 0.0); 2];
         looks.iter().any(|look| {
             while seen < *look {
                 for ((sum, squares), scale) in sums.iter_mut().zip([1.0, 1.2]) {
@@ -227,7 +234,8 @@ fn quantiles_lie_between_their_ranks_at_every_look() {
         let ranks: Vec<_> =
             looks.iter().map(|look| quantile_ranks(*look, quantile, ALPHA, 2000.0).unwrap()).collect();
         let misses = share_of(1000, simulation, |mut random| {
-            let (mut below, mut seen) = (0_u64, 0);
+            let mut below = 0_u64;
+            let mut seen = 0;
             looks.iter().zip(&ranks).any(|(look, ranks)| {
                 while seen < *look {
                     below += u64::from(random.uniform() <= p);
@@ -249,7 +257,8 @@ fn ramp(mut random: Random, lift: f64) -> (bool, bool) {
     let mut exposures: Vec<([u64; 2], [f64; 2])> = Vec::new();
     let mut before = [RunningPValue::default(); 2];
     let mut ratio = RunningPValue::default();
-    let (mut decided, mut alarmed) = (false, false);
+    let mut decided = false;
+    let mut alarmed = false;
     for (stratum, (weight, base)) in [(0.1, 0.1), (0.3, 0.2), (0.5, 0.3)].into_iter().enumerate() {
         exposures.push(([0, 0], [1.0 - weight, weight]));
         for _look in 0..7 {
@@ -287,7 +296,9 @@ fn ramp(mut random: Random, lift: f64) -> (bool, bool) {
 #[test]
 fn a_ramp_with_returning_units_declares_what_is_there_and_nothing_else() {
     const RUNS: u64 = 600;
-    let (mut invented, mut alarms, mut found) = (0, 0, 0);
+    let mut invented = 0;
+    let mut alarms = 0;
+    let mut found = 0;
     for run in 0..RUNS {
         let (decided, alarmed) = ramp(Random::seeded(60, run), 0.0);
         invented += u64::from(decided);

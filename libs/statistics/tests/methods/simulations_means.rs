@@ -39,7 +39,8 @@ fn is_blamed(value: fn(&mut StdRng) -> f64, of: usize, seed: u64) -> bool {
     const OBSERVATIONS: usize = 1_000;
     let guardrail = GuardrailSpec { metric: UNBOUNDED, margin: 0.0, alpha: Alpha::FIVE_PERCENT };
     let mut random = StdRng::seed_from_u64(seed);
-    let (mut control, mut arm) = (ArmSums::default(), ArmSums::default());
+    let mut control = ArmSums::default();
+    let mut arm = ArmSums::default();
     let mut next_look = 100;
     for seen in 1..=OBSERVATIONS {
         let drawn = value(&mut random);

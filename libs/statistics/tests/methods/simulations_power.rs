@@ -26,8 +26,9 @@ struct UserSums {
 
 impl UserSums {
     fn add(&mut self, clicks: f64, requests: f64) {
-        (self.users, self.clicks, self.requests) =
-            (self.users + 1.0, self.clicks + clicks, self.requests + requests);
+        self.users += 1.0;
+        self.clicks += clicks;
+        self.requests += requests;
         self.squared_clicks += clicks * clicks;
         self.squared_requests += requests * requests;
         self.products += clicks * requests;
@@ -43,7 +44,8 @@ impl UserSums {
 
 /// The interval of the absolute difference, with the package's default settings.
 fn interval_of_gbstats([control, arm]: &[UserSums; 2]) -> [f64; 2] {
-    let ((low, of_control), (high, of_arm)) = (control.rate(), arm.rate());
+    let (low, of_control) = control.rate();
+    let (high, of_arm) = arm.rate();
     let level = -2.0 * 0.05_f64.ln();
     let tuned = (control.users + arm.users) * (level + level.ln_1p()) / 5000.0;
     let reach = ((of_control + of_arm) * (1.0 + 1.0 / tuned) * (tuned.ln_1p() + level)).sqrt();
@@ -93,7 +95,8 @@ impl Setting {
     fn run(&self, seed: u64) -> Outcome {
         let mut random = StdRng::seed_from_u64(seed);
         let plan = Design::new(ValueKind::Conversion { direction: Direction::HigherIsBetter });
-        let (mut sums, mut by_user) = (<[ArmSums; 2]>::default(), [UserSums::default(); 2]);
+        let mut sums = <[ArmSums; 2]>::default();
+        let mut by_user = [UserSums::default(); 2];
         let mut outcome =
             Outcome { ours: Recommendation::NoDifferenceYet, rival_finds_winner: false, last: None };
         let mut before = RunningPValue::default();
@@ -113,7 +116,8 @@ impl Setting {
             if outcome.ours == Recommendation::NoDifferenceYet {
                 let arms = sums.each_ref().map(|primary| ArmData { primary, guardrails: Vec::new(), before });
                 let result = decide(&plan, &arms, &[], RunningPValue::default()).unwrap();
-                (before, outcome.last) = (result.arms[0].p_value, result.arms[0].comparison.clone().ok());
+                before = result.arms[0].p_value;
+                outcome.last = result.arms[0].comparison.clone().ok();
                 outcome.ours = result.recommendation;
             }
         }
@@ -150,7 +154,9 @@ fn a_winner_is_found_as_often_as_by_gbstats() {
     ];
     let mut ratios = Vec::new();
     for setting in if runs_all_cases() { all_settings() } else { sample } {
-        let (mut ours, mut rival, mut runs) = (0, 0, 0);
+        let mut ours = 0;
+        let mut rival = 0;
+        let mut runs = 0;
         // The ratio is least precise where the rival finds only some of the winners.
         while runs < RUNS || runs < 8 * RUNS && (runs / 5..runs * 4 / 5).contains(&rival) {
             let outcome = setting.run(runs);

@@ -32,7 +32,9 @@ pub fn classifiers_with_noise(
     noises: [f64; 2],
     rows: usize,
 ) -> [LabelledSample; 2] {
-    let (mut labels, mut predicted, mut scores) = (Vec::new(), [vec![], vec![]], [vec![], vec![]]);
+    let mut labels = Vec::new();
+    let mut predicted = [vec![], vec![]];
+    let mut scores = [vec![], vec![]];
     for _ in 0..rows {
         let logits: Vec<f64> = (0..classes).map(|class| 1.2 * normal(random) - 0.7 * class as f64).collect();
         let mut left = random.random::<f64>();
@@ -111,7 +113,8 @@ fn assert_coverage(seed: u64, repeats: usize, draw: impl Fn(&mut StdRng, usize) 
     let (rounds, allowed) = if repeats == 1 { (ROUNDS, 0.93..=0.97) } else { (ROUNDS / 2, 0.92..=0.98) };
     let mut covered = vec![0_u32; truths.len()];
     for _ in 0..rounds {
-        let (mut samples, mut units) = (draw(&mut random, ROWS), Units::default());
+        let mut samples = draw(&mut random, ROWS);
+        let mut units = Units::default();
         if repeats > 1 {
             let rows: Vec<usize> =
                 (0..ROWS).flat_map(|row| std::iter::repeat_n(row, 1 + row % repeats)).collect();

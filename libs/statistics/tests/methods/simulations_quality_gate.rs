@@ -63,7 +63,8 @@ fn a_worse_model_rarely_passes_and_an_equal_one_mostly_does() {
 
 #[test]
 fn a_model_that_differs_only_by_a_few_mistakes_rarely_passes() {
-    let (random, rows) = (&mut StdRng::seed_from_u64(101), 1_000);
+    let random = &mut StdRng::seed_from_u64(101);
+    let rows = 1_000;
     let labels: Vec<u16> = (0..rows).map(|row| (row % 2) as u16).collect();
     let mut version = |mistakes: f64| {
         LabelledSample::Classes(ClassSample {
@@ -110,15 +111,16 @@ fn judge(rows: &[Row], has_missing: bool, metric: Metric) -> Evidence {
             not_probabilities: None,
         })
     };
-    let (stable, failed) =
-        (sample(|row| row.scores.0), Vec::from_iter(rows.iter().map(|row| row.scores.1.is_none())));
+    let stable = sample(|row| row.scores.0);
+    let failed = Vec::from_iter(rows.iter().map(|row| row.scores.1.is_none()));
     let candidate = sample(|row| row.scores.1.unwrap_or(f64::NAN)).with_worst(&failed, &stable);
     let difference = match difference(&candidate, &stable, metric, rows.len()) {
         Some(advantage) => Difference::Known(advantage),
         None if stable.metrics(&Units::default())[&metric].is_ok() => Difference::UndefinedForCandidate,
         None => Difference::UndefinedForStable,
     };
-    let (compared, is_coverage_uneven) = (rows.len() as u64, coverage.unevenness(1.0).is_some());
+    let compared = rows.len() as u64;
+    let is_coverage_uneven = coverage.unevenness(1.0).is_some();
     let account = LabelAccount {
         with_label: compared,
         own_labels,
@@ -137,8 +139,10 @@ fn a_worse_model_does_not_pass_by_what_the_measurement_lacks_and_no_gate_waits_w
         for kind in kinds {
             let mut is_passed = || {
                 let row = |index: usize| {
-                    let (strong, weak) = (1.5 * normal(random), normal(random));
-                    let (truth, stable) = (random.random_bool(logistic(strong + weak)), logistic(strong));
+                    let strong = 1.5 * normal(random);
+                    let weak = normal(random);
+                    let truth = random.random_bool(logistic(strong + weak));
+                    let stable = logistic(strong);
                     let (candidate, has_label) = match kind {
                         "equal" => (Some(logistic(strong + 0.02 * normal(random))), random.random_bool(0.6)),
                         "fails" => (random.random_bool(0.9).then_some(stable), true),

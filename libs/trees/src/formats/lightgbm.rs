@@ -90,7 +90,8 @@ pub fn read_lightgbm(bytes: &[u8]) -> Result<Booster, TreeError> {
     let has_linked_leaves =
         header.0.contains_key("average_output") && link != Link::Identity && !text.contains("\nend of trees");
     if has_linked_leaves {
-        (link, factor) = (Link::Identity, 1.0);
+        link = Link::Identity;
+        factor = 1.0;
     }
     if header.0.contains_key("average_output") {
         factor /= (trees / outputs) as f64;
@@ -217,19 +218,21 @@ impl Forest {
         let leaves = tree.number("num_leaves")?;
         let values: Vec<f64> = tree.exactly("leaf_value", leaves.max(1))?;
         let count = values.len() - 1;
-        let (first_split, first_leaf) = (self.splits.len(), self.weights.len());
+        let first_split = self.splits.len();
+        let first_leaf = self.weights.len();
         self.weights.extend((first_leaf..).zip(values).map(|(leaf, value)| Weight { leaf, sum, value }));
         if count == 0 {
             self.roots.push(Branch::Leaf(first_leaf));
             return Ok(());
         }
         self.roots.push(Branch::Split(first_split));
-        let (features, kinds) =
-            (tree.exactly("split_feature", count)?, tree.exactly::<u8>("decision_type", count)?);
-        let (left, right) = (tree.exactly("left_child", count)?, tree.exactly("right_child", count)?);
+        let features = tree.exactly("split_feature", count)?;
+        let kinds = tree.exactly::<u8>("decision_type", count)?;
+        let left = tree.exactly("left_child", count)?;
+        let right = tree.exactly("right_child", count)?;
         let thresholds: Vec<f64> = tree.exactly("threshold", count)?;
-        let (boundaries, words): (Vec<usize>, Vec<u32>) =
-            (tree.list("cat_boundaries")?, tree.list("cat_threshold")?);
+        let boundaries: Vec<usize> = tree.list("cat_boundaries")?;
+        let words: Vec<u32> = tree.list("cat_threshold")?;
         let mut has_parent = vec![false; count];
         // A negative child is the complement of a leaf's index.
         let mut next = |child: i32| match usize::try_from(child) {
@@ -260,7 +263,8 @@ impl Forest {
                 }
                 (SplitTest::Category(Categories { bits: bits.to_vec(), truncates_negative: true }), false)
             };
-            let (passed, failed) = (next(left[index])?, next(right[index])?);
+            let passed = next(left[index])?;
+            let failed = next(right[index])?;
             self.splits.push(Split { test, column, missing_passes, passed, failed });
         }
         Ok(())

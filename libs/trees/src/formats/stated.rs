@@ -28,7 +28,8 @@ impl Booster {
                 CategoryValues::Strings(all) => all.iter().collect::<HashSet<_>>().len(),
                 CategoryValues::Integers(all) => all.iter().collect::<HashSet<_>>().len(),
             };
-            let (count, needed) = (values.count(), codes_needed[feature]);
+            let count = values.count();
+            let needed = codes_needed[feature];
             if distinct < count.max(1) {
                 return Err(format!("the list of '{name}' is empty or has a value twice"));
             }

@@ -192,7 +192,8 @@ pub fn read_xgboost(bytes: &[u8]) -> Result<Booster, TreeError> {
         Err(_) => (Estimator::default(), Err(unsupported("its attribute scikit_learn cannot be read"))),
     };
     let missing = estimator.missing.map(|number| number as f32);
-    let (objection, labels) = (labels.clone().err(), labels.ok().flatten());
+    let objection = labels.clone().err();
+    let labels = labels.ok().flatten();
     let sorts_scores =
         release >= SORTED_QUANTILES_SINCE && objective.name == "reg:quantileerror" && outputs > 1;
     let corrections = [
@@ -218,7 +219,8 @@ pub fn read_xgboost(bytes: &[u8]) -> Result<Booster, TreeError> {
     ensemble.precision = Precision::Single;
     let bases = base_scores(&learner_model_param, outputs)?;
     ensemble.initial_sums = bases.into_iter().map(|base| f64::from(margin_of(base))).collect();
-    let (mut categories, mut coded_features) = (Vec::new(), Vec::new());
+    let mut categories = Vec::new();
+    let mut coded_features = Vec::new();
     // In a matrix without names, categories are their own codes.
     let types = feature_types.iter().enumerate().take(feature_names.as_ref().map_or(0, Vec::len));
     for (feature, _) in types.filter(|(_, kind)| *kind == "c") {
@@ -471,8 +473,9 @@ impl Forest {
                 };
                 let missing_goes_left =
                     matches!(tree.default_left[node], Flag::Bool(true) | Flag::Number(1..));
-                let (missing_passes, unset, index) =
-                    (missing_goes_left == is_numeric, Branch::Leaf(0), self.splits.len());
+                let missing_passes = missing_goes_left == is_numeric;
+                let unset = Branch::Leaf(0);
+                let index = self.splits.len();
                 self.splits.push(Split { test, column, missing_passes, passed: unset, failed: unset });
                 pending.push((tree.left_children[node], Some((index, is_numeric))));
                 pending.push((tree.right_children[node], Some((index, !is_numeric))));
@@ -500,7 +503,8 @@ impl Forest {
 
     fn category_test(&mut self, tree: &Tree, node: usize) -> Result<SplitTest, TreeError> {
         let codes = tree.categories_nodes.binary_search(&(node as u32)).ok().and_then(|index| {
-            let (start, count) = (*tree.categories_segments.get(index)?, *tree.categories_sizes.get(index)?);
+            let start = *tree.categories_segments.get(index)?;
+            let count = *tree.categories_sizes.get(index)?;
             tree.categories.get(start..)?.get(..count)
         });
         let codes = codes.ok_or_else(|| invalid("a categorical split has no categories"))?;

@@ -89,7 +89,9 @@ impl<F: Float> Blocks<F> {
         for split in trees.iter().flat_map(|tree| &tree.splits).filter(|split| split.set.is_none()) {
             limits[split.source].push(split.limit);
         }
-        let (mut tables, mut first_tables, mut count) = (Vec::new(), Vec::new(), 0);
+        let mut tables = Vec::new();
+        let mut first_tables = Vec::new();
+        let mut count = 0;
         for limits in &mut limits {
             limits.sort_unstable();
             limits.dedup();
@@ -100,7 +102,8 @@ impl<F: Float> Blocks<F> {
             );
         }
         let byte_split = |split: &FlatSplit<F::Key>| {
-            let (position, step) = (split.first_leaf as u8, (split.right_leaf - split.first_leaf) as u8);
+            let position = split.first_leaf as u8;
+            let step = (split.right_leaf - split.first_leaf) as u8;
             if let Some((table, mask)) = split.set.map(|set| sets.places[set]) {
                 return ByteSplit { column: (2 * count + table) as u32, mask, bin: 0, position, step };
             }
@@ -146,7 +149,8 @@ impl<F: Float> Blocks<F> {
     ) {
         let mut keys = [F::Key::default(); BLOCK_ROWS];
         let (of_limits, of_sets) = bins.split_at_mut(self.bin_columns);
-        let (mut pairs, mut of_sets) = (of_limits.as_chunks_mut::<2>().0.iter_mut(), of_sets.iter_mut());
+        let mut pairs = of_limits.as_chunks_mut::<2>().0.iter_mut();
+        let mut of_sets = of_sets.iter_mut();
         for (number, (source, tables)) in sources.iter().zip(&self.tables).enumerate() {
             source.read::<F>(columns, rows.start, &mut keys[..rows.len()]);
             self.sets.look_up(number, &keys, &mut of_sets);

@@ -66,7 +66,8 @@ pub(super) struct Flat<'a, F: Float> {
 }
 
 pub(super) fn flatten<F: Float>(ensemble: &Ensemble) -> Result<Flat<'_, F>, TreeError> {
-    let (mut sources, mut sets) = (HashMap::new(), KeySets::default());
+    let mut sources = HashMap::new();
+    let mut sets = KeySets::default();
     let mut trees = Vec::with_capacity(ensemble.roots.len());
     let mut leaves = Leaves { values: Vec::new(), tables: Vec::new() };
     for root in &ensemble.roots {
@@ -75,7 +76,8 @@ pub(super) fn flatten<F: Float>(ensemble: &Ensemble) -> Result<Flat<'_, F>, Tree
         // Each entry has a node, its depth, and the split and side that lead to it.
         let mut pending = vec![(*root, 0, None::<(usize, usize)>)];
         while let Some((next, depth, parent)) = pending.pop() {
-            let (index, first_leaf) = (tree.splits.len(), reached.len());
+            let index = tree.splits.len();
+            let first_leaf = reached.len();
             if let Some((parent, side)) = parent {
                 let is_leaf = matches!(next, Branch::Leaf(_));
                 tree.splits[parent].branches[side] =

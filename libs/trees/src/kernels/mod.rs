@@ -186,7 +186,8 @@ impl<F: Float> Kernels<F> {
         scores: &mut Vec<f64>,
     ) {
         scores.reserve(rows.len() * self.scores.len());
-        let (mut bins, mut sums) = (Vec::new(), Vec::new());
+        let mut bins = Vec::new();
+        let mut sums = Vec::new();
         let block_rows = self.block_rows();
         for first in rows.clone().step_by(block_rows) {
             let block = first..rows.end.min(first + block_rows);

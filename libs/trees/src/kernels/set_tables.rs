@@ -30,8 +30,10 @@ impl SetTables {
     pub(super) fn new(sets: &[KeySet<'_>], sources: usize) -> Option<Self> {
         let mut by_source = vec![Vec::new(); sources];
         sets.iter().enumerate().for_each(|(number, set)| by_source[set.source].push(number));
-        let (mut tables, mut places) = (vec![Vec::new(); sources], vec![(0, 0); sets.len()]);
-        let (mut count, mut bytes) = (0, 0);
+        let mut tables = vec![Vec::new(); sources];
+        let mut places = vec![(0, 0); sets.len()];
+        let mut count = 0;
+        let mut bytes = 0;
         for (numbers, tables) in by_source.iter().zip(&mut tables) {
             for numbers in numbers.chunks(TABLE_SETS_MAX) {
                 let last_keys = numbers.iter().filter_map(|number| sets[*number].keys().last());

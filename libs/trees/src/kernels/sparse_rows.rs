@@ -37,15 +37,16 @@ impl<F: Float> Kernels<F> {
     }
 
     fn keys_of(&self, source: u32, value: f64) -> [F::Key; 2] {
-        let (column, mut key) =
-            (FeatureBytes::Double { values: &[value.to_le_bytes()], stride: 1 }, [F::Key::default()]);
+        let column = FeatureBytes::Double { values: &[value.to_le_bytes()], stride: 1 };
+        let mut key = [F::Key::default()];
         self.sources[source as usize].read_column::<F>(column, 0, &mut key);
         both_keys::<F>(key[0])
     }
 
     pub(super) fn score_sparse(&self, rows: &Groups<(u32, f64)>, scores: &mut Vec<f64>) {
         let Baseline { keys: usual, sources } = &self.baseline;
-        let (mut keys, mut sums) = (usual.clone(), Vec::new());
+        let mut keys = usual.clone();
+        let mut sums = Vec::new();
         for row in (0..rows.len()).map(|row| rows.get(row)) {
             for (column, value) in row {
                 for source in sources.get(*column as usize) {

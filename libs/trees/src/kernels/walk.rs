@@ -63,7 +63,9 @@ impl<F: Float> WalkKernel<F> {
     pub(super) fn new(trees: &[FlatTree<F::Key>], key_sets: &[KeySet<'_>]) -> Self {
         let (places, bits) = packed(key_sets);
         let mut sets = Vec::new();
-        let (mut nodes, mut leaf_numbers, mut roots) = (Vec::new(), Vec::new(), Vec::new());
+        let mut nodes = Vec::new();
+        let mut leaf_numbers = Vec::new();
+        let mut roots = Vec::new();
         for tree in trees {
             let first = nodes.len();
             roots.push((first as u32, tree.depth as u32));
@@ -172,14 +174,21 @@ impl<F: Float> WalkKernel<F> {
         rows: usize,
         mut add_leaf: impl FnMut(usize, usize, u32),
     ) {
-        let (mut tree, mut row) = (0, 0);
+        let mut tree = 0;
+        let mut row = 0;
         while tree < self.roots.len() {
-            let (mut at, mut first_keys, mut pairs) = ([0; LANES], [0; LANES], [(0, 0); LANES]);
-            let (mut used, mut depth) = (0, 0);
+            let mut at = [0; LANES];
+            let mut first_keys = [0; LANES];
+            let mut pairs = [(0, 0); LANES];
+            let mut used = 0;
+            let mut depth = 0;
             while used < LANES && tree < self.roots.len() {
                 let (root, levels) = self.roots[tree];
-                (at[used], first_keys[used], pairs[used]) = (root, row * width, (tree, row));
-                (used, depth) = (used + 1, levels.max(depth));
+                at[used] = root;
+                first_keys[used] = row * width;
+                pairs[used] = (tree, row);
+                used += 1;
+                depth = levels.max(depth);
                 (tree, row) = if row + 1 == rows { (tree + 1, 0) } else { (tree, row + 1) };
             }
             let at = self.descend::<HAS_SETS, LANES>(at, &first_keys, keys, depth);
@@ -207,7 +216,8 @@ impl<F: Float> WalkKernel<F> {
                     step |= (self.bits[(bit / 64) as usize] >> (bit % 64)) as u32 & 1;
                 }
                 let next = node.left.wrapping_add(step);
-                (moved, *at) = (moved | (next ^ *at), next);
+                moved |= next ^ *at;
+                *at = next;
             }
             if level >= SHALLOW_LEVELS && moved == 0 {
                 break;
@@ -226,7 +236,9 @@ fn prefetch<T: Copy>(elements: &[T], bits: impl Fn(T) -> u64) {
 
 /// Returns the place of each set, and the bits of all. The first bit belongs to no set.
 fn packed(sets: &[KeySet<'_>]) -> (Vec<SetBits>, Vec<u64>) {
-    let (mut places, mut bits, mut start) = (Vec::new(), vec![0], 1);
+    let mut places = Vec::new();
+    let mut bits = vec![0];
+    let mut start = 1;
     for set in sets {
         bits.resize((start + set.end()) / 64 + 1, 0);
         for bit in set.keys().map(|key| start + key) {

@@ -90,7 +90,9 @@ impl<'a> Data<'a> {
     }
 
     pub(super) fn texts(&self, Texts { bytes, ends }: &Texts) -> Result<Vec<&'a [u8]>, TreeError> {
-        let (bytes, ends, mut start) = (self.bytes(*bytes)?, self.indexes(*ends)?, 0);
+        let bytes = self.bytes(*bytes)?;
+        let ends = self.indexes(*ends)?;
+        let mut start = 0;
         // A text takes as much memory as several numbers.
         self.reserve(4 * ends.len())?;
         let text = |end: u32| bytes.get(std::mem::replace(&mut start, end as usize)..end as usize);

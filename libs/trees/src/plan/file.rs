@@ -367,7 +367,9 @@ impl StoredJoin {
         let is_sum = matches!(self, Self::Sum(_));
         let (Self::Sum(all_steps) | Self::SideBySide(all_steps)) = self;
         require(all_steps.len() == members.len(), "an output does not fit its predictors")?;
-        let (mut parts, mut from, mut width) = (Vec::new(), 0..0, 0);
+        let mut parts = Vec::new();
+        let mut from = 0..0;
+        let mut width = 0;
         for ((steps, member), link) in all_steps.into_iter().zip(members).zip(links) {
             from = from.end..from.end + member.width;
             let Some(mut steps) = steps else { continue };

@@ -221,7 +221,8 @@ impl PlanFile {
         if !self.plan.vectorizers.is_empty() || !self.plan.added.is_empty() || output.join.is_some() {
             return None;
         }
-        let (mut factor, mut link) = (1.0, Link::Identity);
+        let mut factor = 1.0;
+        let mut link = Link::Identity;
         for step in member.steps.iter().chain(&output.steps) {
             match (step, link) {
                 (Step::ToSingle, _) | (Step::WithComplement, Link::Logistic) => {}
@@ -237,7 +238,8 @@ impl PlanFile {
         }
         let mut trees = self.trees.first_mut()?.take()?;
         for score in &mut trees.scores {
-            (score.base, score.factor) = (score.base * factor, score.factor * factor);
+            score.base *= factor;
+            score.factor *= factor;
         }
         trees.link = link;
         Some(trees)

@@ -116,7 +116,8 @@ fn add_features<'a>(
         if block.number_column().is_none() {
             continue;
         }
-        let (mut thresholds, typical) = (thresholds(feature), typical(feature));
+        let mut thresholds = thresholds(feature);
+        let typical = typical(feature);
         thresholds.extend(&typical);
         thin_out(&mut thresholds, THRESHOLDS_MAX);
         thresholds.extend(USUAL_VALUES);

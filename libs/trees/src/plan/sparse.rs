@@ -43,8 +43,10 @@ impl InvertedTables {
 
 impl Features {
     pub(super) fn new(blocks: Vec<Block>, lookups: &[Lookup], data: &Data<'_>) -> Result<Self, TreeError> {
-        let (mut baseline, mut computed) = (Vec::new(), Vec::new());
-        let (mut by_lookup, mut by_vectorizer) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
+        let mut baseline = Vec::new();
+        let mut computed = Vec::new();
+        let mut by_lookup = BTreeMap::<_, Vec<_>>::new();
+        let mut by_vectorizer = BTreeMap::<_, Vec<_>>::new();
         for (index, block) in blocks.iter().enumerate() {
             let first = baseline.len() as u32;
             let usual = match &block.source {
@@ -141,7 +143,8 @@ impl Features {
         mut take: impl FnMut(&[Entry]),
     ) -> Result<(), Refusal> {
         let width = self.computed.len();
-        let (mut computed, mut values) = (vec![0.0; width * chunk.len()], Vec::new());
+        let mut computed = vec![0.0; width * chunk.len()];
+        let mut values = Vec::new();
         for (place, (_, block)) in self.computed().enumerate() {
             block.compute(chunk, &mut values)?;
             computed[place..].iter_mut().step_by(width).zip(&values).for_each(|(cell, value)| *cell = *value);

@@ -45,8 +45,8 @@ impl Data {
 fn outputs(read: &PlanFile, rows: &[(f64, Option<&str>)]) -> Result<Vec<Vec<f64>>, Refusal> {
     let numbers: Vec<[u8; 8]> = rows.iter().map(|row| row.0.to_le_bytes()).collect();
     let texts = Column::Texts(rows.iter().map(|row| row.1).collect());
-    let (columns, mut scores) =
-        ([Column::Numbers(FeatureBytes::Double { values: &numbers, stride: 1 }), texts], Vec::new());
+    let columns = [Column::Numbers(FeatureBytes::Double { values: &numbers, stride: 1 }), texts];
+    let mut scores = Vec::new();
     read.plan.score(&columns, 0..rows.len(), &mut scores)?;
     let all = read.plan.outputs.iter().chain(read.plan.further_scores.values());
     Ok(all.map(|output| read.plan.output(output, &scores)).collect())
@@ -158,7 +158,8 @@ fn a_refused_component_names_the_input_that_overflows() {
 
 /// One stump for each feature, which adds its weight if the feature is above 0.25.
 fn stumps(weights: &[f64], data: &mut Data) -> Json {
-    let (count, places) = (weights.len(), Vec::from_iter(0..weights.len() as i32));
+    let count = weights.len();
+    let places = Vec::from_iter(0..weights.len() as i32);
     let leaves = |first: i32| Vec::from_iter(places.iter().map(|place| !(2 * place + first)));
     json!({ "trees": {
         "roots": data.indexes(&places), "features": data.indexes(&places), "thresholds": data.floats(&vec![0.25; count]),
@@ -189,7 +190,8 @@ proptest! {
         };
         let mut features = Vec::from_iter(tables.iter().cycle().take(tables.len().max(repeats)).map(table));
         features.insert(features.len() / 2, json!({ "source": { "number": 0 }, "ops": [] }));
-        let (weights, mut data) = (Vec::from_iter((1..=features.len()).map(|weight| weight as f64)), Data::default());
+        let weights = Vec::from_iter((1..=features.len()).map(|weight| weight as f64));
+        let mut data = Data::default();
         let predictor = if has_trees {
             stumps(&weights, &mut data)
         } else {

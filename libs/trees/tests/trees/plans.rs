@@ -52,8 +52,8 @@ fn sound() -> PlanFile {
 fn outputs(read: &PlanFile, rows: &[(f64, Option<&str>)]) -> Result<Vec<Vec<f64>>, Refusal> {
     let ages: Vec<[u8; 8]> = rows.iter().map(|row| row.0.to_le_bytes()).collect();
     let plans = Column::Texts(rows.iter().map(|row| row.1).collect());
-    let (columns, mut scores) =
-        ([Column::Numbers(FeatureBytes::Double { values: &ages, stride: 1 }), plans], Vec::new());
+    let columns = [Column::Numbers(FeatureBytes::Double { values: &ages, stride: 1 }), plans];
+    let mut scores = Vec::new();
     read.plan.score(&columns, 0..rows.len(), &mut scores)?;
     Ok(read.plan.outputs.iter().map(|output| read.plan.output(output, &scores)).collect())
 }

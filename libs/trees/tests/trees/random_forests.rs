@@ -74,8 +74,10 @@ impl Forest {
             return Branch::Leaf(self.leaves - 1);
         }
         let left = if random.random_ratio(1, 4) { 1 } else { random.random_range(1..leaves) };
-        let (passed, failed) = (self.tree(random, left, sums), self.tree(random, leaves - left, sums));
-        let (column, missing_passes) = (random.random_range(0..FEATURES), random.random());
+        let passed = self.tree(random, left, sums);
+        let failed = self.tree(random, leaves - left, sums);
+        let column = random.random_range(0..FEATURES);
+        let missing_passes = random.random();
         self.splits.push(Split { test: test(random), column, missing_passes, passed, failed });
         Branch::Split(self.splits.len() - 1)
     }
@@ -90,7 +92,8 @@ impl Forest {
         let Some(((test, column, missing_passes), below)) = levels.split_first() else {
             return self.tree(random, 1, sums);
         };
-        let (passed, failed) = (self.symmetric(random, below, sums), self.symmetric(random, below, sums));
+        let passed = self.symmetric(random, below, sums);
+        let failed = self.symmetric(random, below, sums);
         self.splits.push(Split {
             test: test.clone(),
             column: *column,

@@ -59,7 +59,8 @@ where
         let connecting = connect(server.clone());
         async move { (server, connecting.await) }
     };
-    let (mut waiting, mut trying) = (servers.into_iter(), FuturesUnordered::new());
+    let mut waiting = servers.into_iter();
+    let mut trying = FuturesUnordered::new();
     let mut first_error = None;
     loop {
         trying.extend(waiting.next().map(&try_one));

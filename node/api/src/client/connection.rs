@@ -136,7 +136,9 @@ pub async fn connect_with(server: &str, credentials: &UserAuth) -> Result<Channe
             let name = ServerName::try_from(host).map_err(|_| wrong())?;
             let address = host_port.clone();
             let connect = move |_: Uri| {
-                let (connector, name, address) = (connector.clone(), name.clone(), address.clone());
+                let connector = connector.clone();
+                let name = name.clone();
+                let address = address.clone();
                 async move { dial(&connector, name, &address).await.map(TokioIo::new) }
             };
             endpoint.connect_with_connector(tower::service_fn(connect)).await

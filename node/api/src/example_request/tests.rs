@@ -65,7 +65,8 @@ fn a_sampled_matrix_is_shown_by_name_without_its_looked_up_columns() {
     let columns = vec!["income".to_owned(), "age".to_owned()];
     let matrix = Matrix { tensor: typed("x", "UINT8", &[-1, 2]), columns, renamed: true };
     let schema = schema(vec![looked_up, required("age", "UINT8", &[-1]), key], vec![matrix]);
-    let (name, datatype) = ("x".to_owned(), "UINT8".to_owned());
+    let name = "x".to_owned();
+    let datatype = "UINT8".to_owned();
     let sample = Input { name, datatype, shape: vec![1, 2], contents: vec![9, 41].into() };
     let snippets = Snippets::new(&Example::new(&schema, vec![sample]), &TARGET);
     let expected =

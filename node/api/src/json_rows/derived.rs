@@ -73,7 +73,8 @@ pub(super) fn derive(body: Json<'_>, schema: &RequestSchema, dialect: Dialect) -
         all.enumerate().for_each(|(row, value)| cells.add_row(row, value, &names));
     }
     let mut is_complete = !cells.has_others && rows > 0;
-    let (mut kept, mut problem) = (Vec::new(), cells.problem.map(RequestError::from));
+    let mut kept = Vec::new();
+    let mut problem = cells.problem.map(RequestError::from);
     for (field, values) in schema.fields.iter().zip(&cells.by_field) {
         let added = if values.is_empty() {
             if field.presence == Presence::Required {
@@ -165,7 +166,8 @@ fn add_field(
     dialect: Dialect,
     request: &mut ModelInferRequest,
 ) -> Result<Option<PassThroughJson>, RequestError> {
-    let (name, described) = (field.name.as_str(), Some(field));
+    let name = field.name.as_str();
+    let described = Some(field);
     let column = field.data_type.map(|data_type| JsonColumn::new(data_type, &field.shape, false));
     let mut sent = SentField {
         name,

@@ -25,7 +25,8 @@ pub fn read_for_service(
         read.as_sent.body = Some(Box::new(sent));
         return Ok(read);
     }
-    let (parsed, mut raw) = (Json::parse(bytes), RawBody { bytes: bytes.clone(), ..sent });
+    let parsed = Json::parse(bytes);
+    let mut raw = RawBody { bytes: bytes.clone(), ..sent };
     // `curl -d` labels JSON as a form.
     if parsed.is_ok() && !raw.content_type.contains("json") {
         JSON.clone_into(&mut raw.content_type);
@@ -55,7 +56,8 @@ pub fn read_for_service(
             let error = nested_problem.unwrap_or(error);
             raw.set_form(BodyForm::Unknown);
             if !is_complete || body.kind() == JsonKind::Null {
-                (raw.is_partial, raw.unread) = (true, error.into());
+                raw.is_partial = true;
+                raw.unread = error.into();
             }
             if body.kind() == JsonKind::Null {
                 read.request = Default::default();
@@ -65,7 +67,8 @@ pub fn read_for_service(
     };
     if let Some(Err(error)) = unwrapped.as_ref().map(wrapped::require_only_rows) {
         raw.set_form(BodyForm::Unknown);
-        (raw.is_partial, raw.unread) = (true, error.into());
+        raw.is_partial = true;
+        raw.unread = error.into();
     }
     read.is_wrapped = unwrapped.is_some();
     raw.rows = (read.form != AnswerForm::Row).then_some(read.rows as u64);

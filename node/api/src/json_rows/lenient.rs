@@ -64,7 +64,8 @@ impl FlatValue {
 }
 
 fn element(value: Json<'_>, data_type: DataType) -> String {
-    let (json, string) = (value.text(), value.as_str());
+    let json = value.text();
+    let string = value.as_str();
     if data_type == DataType::Bytes {
         let is_number = value.kind() == JsonKind::Number && json != "NaN";
         return if is_number { format!("\"{json}\"") } else { json.to_owned() };

@@ -63,7 +63,8 @@ pub fn names_in_messages(schema: &RequestSchema) -> impl Iterator<Item = &str> {
 
 /// Of matrices with one name, only the first.
 fn targets(schema: &RequestSchema) -> impl Iterator<Item = usize> {
-    let (fields, matrices) = (&schema.fields, &schema.matrices);
+    let fields = &schema.fields;
+    let matrices = &schema.matrices;
     let is_first =
         |at: &usize| matrices[..*at].iter().all(|other| other.input.name != matrices[*at].input.name);
     let sent = (0..fields.len()).filter(|at| may_be_sent(&fields[*at]));
@@ -80,8 +81,8 @@ impl MessageLayout {
         keep: Option<&[String]>,
     ) -> Result<Self, String> {
         let by_name: BTreeMap<&str, usize> = names.iter().copied().zip(0..).collect();
-        let (index, places) =
-            (NameIndex::from_iter(by_name.keys().copied()), Vec::from_iter(by_name.values().copied()));
+        let index = NameIndex::from_iter(by_name.keys().copied());
+        let places = Vec::from_iter(by_name.values().copied());
         let find = |name: &String| index.find(name).map(|at| places[at]);
         let mut feeds = by_own_names(&by_name, schema);
         let mut mapped = Vec::new();
@@ -221,8 +222,8 @@ pub fn read_message(
     let fed =
         layout.feeds.iter().zip(&lists).map(|(feed, list)| parsed(list).unwrap_or(values[feed.sources[0]]));
     let read = |values: &mut dyn Iterator<Item = Json<'_>>, may_leave_out: bool| {
-        let (mut table, mut request) =
-            (JsonTable::new(schema, Dialect::Message), ModelInferRequest::default());
+        let mut table = JsonTable::new(schema, Dialect::Message);
+        let mut request = ModelInferRequest::default();
         let fields = layout.feeds.iter().zip(values);
         table.add_message(
             fields.map(|(it, value)| (it.target, value, may_leave_out && !is_needed(schema, it.target))),

@@ -282,7 +282,8 @@ fn read_envelope<'j>(
 ) -> Result<AnswerForm, String> {
     let mut form = AnswerForm::Predictions;
     for (index, (key, value)) in entries.iter().enumerate() {
-        let (key, value) = (&**key, *value);
+        let key = &**key;
+        let value = *value;
         if entries[..index].iter().any(|(earlier, _)| earlier == key) {
             return Err(format!("'{key}' is in the body twice"));
         }
@@ -303,7 +304,8 @@ fn read_envelope<'j>(
                 }
             }
             "dataframe_split" if key == rows_key => {
-                let (mut columns, mut data) = (None, None);
+                let mut columns = None;
+                let mut data = None;
                 for (key, value) in of_kind(key, value, JsonKind::Object)?.entries() {
                     match &*key {
                         "columns" => columns = Some(value),

@@ -74,7 +74,8 @@ impl<'s, 'j> SentField<'s, 'j> {
         {
             return Err(error);
         }
-        (self.column, self.unread) = (None, Some(error));
+        self.column = None;
+        self.unread = Some(error);
         Ok(())
     }
 

@@ -126,7 +126,10 @@ impl<'s, 'j> JsonTable<'s, 'j> {
     ) -> Result<(), String> {
         for (index, value, may_leave_out) in values {
             match self.add_value(index, value) {
-                Err(_) if may_leave_out => (self.fields[index], self.width) = (None, self.width - 1),
+                Err(_) if may_leave_out => {
+                    self.fields[index] = None;
+                    self.width -= 1;
+                }
                 added => added?,
             }
         }
@@ -168,7 +171,8 @@ impl<'s, 'j> JsonTable<'s, 'j> {
 
     /// Adds rows that are lists with one value for each of `names`.
     pub(super) fn add_split_rows(&mut self, names: Json<'j>, rows: Json<'j>) -> Result<(), String> {
-        let (mut indexes, mut is_named) = (Vec::new(), vec![false; self.fields.len()]);
+        let mut indexes = Vec::new();
+        let mut is_named = vec![false; self.fields.len()];
         for name in names.elements() {
             let name = name.as_str().ok_or("'columns' must be a list of strings")?;
             let index = self.index_of(&name, None)?;
@@ -178,7 +182,8 @@ impl<'s, 'j> JsonTable<'s, 'j> {
             indexes.push(index);
         }
         for row in rows.elements() {
-            let (number, wanted) = (self.rows + 1, indexes.len());
+            let number = self.rows + 1;
+            let wanted = indexes.len();
             // As in pandas, the rows of one column need not be lists.
             let mut values = row.elements().chain((wanted == 1 && is_single_value(row)).then_some(row));
             for index in &indexes {
@@ -441,7 +446,9 @@ impl<'s, 'j> JsonTable<'s, 'j> {
 
     #[inline(always)]
     fn field_at(&mut self, index: usize) -> &mut SentField<'s, 'j> {
-        let (schema, dialect, width) = (self.schema, self.dialect, &mut self.width);
+        let schema = self.schema;
+        let dialect = self.dialect;
+        let width = &mut self.width;
         self.fields[index].get_or_insert_with(|| {
             *width += 1;
             Self::new_field(schema, dialect, index)
@@ -450,7 +457,8 @@ impl<'s, 'j> JsonTable<'s, 'j> {
 
     #[inline(never)]
     fn new_field(schema: &'s RequestSchema, dialect: Dialect, index: usize) -> SentField<'s, 'j> {
-        let (name, is_lenient) = (name_in(schema, index), dialect == Dialect::CommandLine);
+        let name = name_in(schema, index);
+        let is_lenient = dialect == Dialect::CommandLine;
         let described = schema.fields.get(index);
         let column =
             type_in(schema, index).map(|(data_type, shape)| JsonColumn::new(data_type, shape, is_lenient));
@@ -485,7 +493,8 @@ impl<'s, 'j> JsonTable<'s, 'j> {
     /// Finds the field for values that come without a name. The order of several inputs is never guessed.
     fn only_field(&self, value: Json<'_>) -> Result<usize, String> {
         let fields = &self.schema.fields;
-        let (main, is_list) = (&self.schema.main, value.kind() == JsonKind::List);
+        let main = &self.schema.main;
+        let is_list = value.kind() == JsonKind::List;
         let matrix = if is_list { main.matrix.as_ref().map(|matrix| &matrix.name) } else { None };
         if let Some(name) = matrix.or(main.unnamed.as_ref()) {
             return self.index_of(name, None);

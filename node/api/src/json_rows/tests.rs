@@ -115,7 +115,9 @@ struct Case {
 impl Case {
     fn new(random: &mut Random) -> Self {
         let rows = 1 + random.below(4);
-        let (mut fields, mut cells, mut tensors) = (Vec::new(), vec![Vec::new(); rows], Vec::new());
+        let mut fields = Vec::new();
+        let mut cells = vec![Vec::new(); rows];
+        let mut tensors = Vec::new();
         for name in ["age", "a \"b\"", "größe", "x", "y"].into_iter().take(1 + random.below(5)) {
             let data_type = random.pick(&DataType::ALL);
             // The shape in the signature, and that in which a row's value is written.
@@ -220,7 +222,8 @@ fn a_wrong_value_is_located_and_not_repeated() {
     for seed in 0..SEEDS {
         let mut random = Random::new(seed);
         let mut case = Case::new(&mut random);
-        let (row, index) = (random.below(case.cells.len()), random.below(case.tensors.len()));
+        let row = random.below(case.cells.len());
+        let index = random.below(case.tensors.len());
         let (name, datatype, shape, _) = case.tensors[index].clone();
         let wrong = match (datatype.as_str(), random.below(3)) {
             (_, 0) => format!("[[[[\"{SECRET}\"]]]]"),

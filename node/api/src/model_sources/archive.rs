@@ -21,7 +21,8 @@ pub fn unpack_compressed(fetched: &Path, scratch: &Path) -> Result<PathBuf, Sour
         return Ok(fetched.to_owned());
     }
     let refused = |reason: String| SourceError::Refused(format!("{name} cannot be unpacked: {reason}"));
-    let (tar, folder) = (scratch.join("model.tar"), scratch.join("model"));
+    let tar = scratch.join("model.tar");
+    let folder = scratch.join("model");
     decompress(&archive, &tar, scratch).map_err(|error| refused(error.to_string()))?;
     bundle::unpack(&tar, &folder).map_err(|error| refused(error.to_string()))?;
     // Only frees space; the caller deletes the whole folder later.
@@ -30,8 +31,8 @@ pub fn unpack_compressed(fetched: &Path, scratch: &Path) -> Result<PathBuf, Sour
 }
 
 fn decompress(archive: &Path, tar: &Path, scratch: &Path) -> io::Result<()> {
-    let (mut reader, mut out) =
-        (MultiGzDecoder::new(BufReader::new(File::open(archive)?)), File::create(tar)?);
+    let mut reader = MultiGzDecoder::new(BufReader::new(File::open(archive)?));
+    let mut out = File::create(tar)?;
     let mut size_bytes = 0;
     loop {
         // The files take as much space again as the tar.

@@ -76,13 +76,14 @@ pub async fn form_parts(content_type: &str, body: Bytes) -> Result<Vec<FormPart>
         "the body is not a complete multipart form with the boundary of its Content-Type".to_owned()
     };
     let body = futures::stream::iter([Ok::<_, Infallible>(body)]);
-    let (mut form, mut parts) =
-        (multer::Multipart::new(body, multer::parse_boundary(content_type).map_err(broken)?), Vec::new());
+    let mut form = multer::Multipart::new(body, multer::parse_boundary(content_type).map_err(broken)?);
+    let mut parts = Vec::new();
     while let Some(field) = form.next_field().await.map_err(broken)? {
         if parts.len() == PARTS_MAX {
             return Err(format!("the form has more than {PARTS_MAX} parts").into());
         }
-        let (name, is_file) = (field.name().unwrap_or_default().to_owned(), field.file_name().is_some());
+        let name = field.name().unwrap_or_default().to_owned();
+        let is_file = field.file_name().is_some();
         parts.push(FormPart { name, is_file, content: field.bytes().await.map_err(broken)? });
     }
     Ok(parts)
@@ -109,7 +110,8 @@ fn from_parts(parts: Vec<FormPart>, schema: &RequestSchema) -> Result<RowsReques
         && let Some(field) =
             schema.field(name).filter(|it| it.is_input() && !it.is_kept && parts.iter().all(|it| it.is_file))
     {
-        let (mut request, input) = (ModelInferRequest::default(), tensor(field));
+        let mut request = ModelInferRequest::default();
+        let input = tensor(field);
         let input = TensorMetadata { name: input.name, datatype: input.datatype, shape: input.shape };
         add_images(&mut request, &[input], &Vec::from_iter(parts.iter().map(|part| part.content.clone())))?;
         let form = if rows == 1 { AnswerForm::Row } else { AnswerForm::Rows };

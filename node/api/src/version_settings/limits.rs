@@ -61,7 +61,8 @@ pub fn check_new(settings: &VersionSettings) -> Result<(), SettingsRefused> {
         ("batching.maxBatch (--max-batch)", batching.max_batch, MAX_BATCH_MAX),
     ] {
         if value > max {
-            let (value, max) = (value.to_string(), max.to_string());
+            let value = value.to_string();
+            let max = max.to_string();
             return Err(SettingsRefused::TooLarge { setting, value, max });
         }
     }

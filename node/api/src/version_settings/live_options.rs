@@ -26,7 +26,8 @@ impl LiveOptions {
     /// Reads the options from the tar of a version; `None` if it has none. Those that are never inherited are left
     /// out. The options of a remote version are about its service. Blocking.
     pub fn read(bundle: &Path, is_from_source: bool) -> io::Result<Option<Self>> {
-        let (mut archive, mut options) = (tar::Archive::new(File::open(bundle)?), None);
+        let mut archive = tar::Archive::new(File::open(bundle)?);
+        let mut options = None;
         for member in archive.entries_with_seek()? {
             let member = member?;
             let path = PathBuf::from_iter(member.path()?.components().filter(|part| part.as_os_str() != "."));
@@ -91,7 +92,8 @@ impl LiveOptions {
         } else {
             "{}".to_owned()
         };
-        let (own, live) = (parse(&own)?, parse(&self.text)?);
+        let own = parse(&own)?;
+        let live = parse(&self.text)?;
         let merged = self.merged_with(&own)?;
         if merged == own {
             return Ok(false);

@@ -187,7 +187,8 @@ impl VersionSpec {
         let micros = |time: Option<Micros>, base: u64| time.map_or(base, |time| time.0);
         // A flag that is left out is false.
         let is_on = |flag: Option<bool>, base: bool| flag == Some(true) || base;
-        let (batching, known) = (&self.batching, base.batching.unwrap_or_default());
+        let batching = &self.batching;
+        let known = base.batching.unwrap_or_default();
         let known = if batching.disabled == Some(true) { BatchingSettings::default() } else { known };
         VersionSettings {
             batching: Some(BatchingSettings {

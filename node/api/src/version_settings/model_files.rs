@@ -26,7 +26,8 @@ pub struct ModelFiles {
 impl ModelFiles {
     /// Also returns the name of the file with example rows, which is copied into `samples`. Blocking.
     pub fn read(artifact: &Path, samples: Option<&Path>) -> io::Result<(Self, Option<String>)> {
-        let (mut files, mut sample) = (Self::default(), None);
+        let mut files = Self::default();
+        let mut sample = None;
         if !is_bundle(artifact).map_err(io::Error::other)? {
             files.digests.insert(String::new(), digest(File::open(artifact)?)?);
             return Ok((files, None));

@@ -59,7 +59,8 @@ pub fn follow(
         let written = match place(old, new) {
             Place::Found(column) if column as i64 + 1 == position => continue,
             Place::Found(column) => {
-                let (class, moved) = (class.unwrap_or_default(), column + 1);
+                let class = class.unwrap_or_default();
+                let moved = column + 1;
                 remarks.push(format!("output {name}: the class '{class}' has moved from {source}[{position}] to {source}[{moved}]"));
                 format!("{source}[{moved}]")
             }

@@ -117,7 +117,7 @@ fn difference(known: Option<&Resource>, document: &Document) -> String {
         }
         value.and_then(|value| serde_saphyr::to_string(&value).ok()).unwrap_or_default()
     };
-    let (before, after) =
-        (known.map(|known| yaml(&known.document)).unwrap_or_default(), yaml(&document.text));
+    let before = known.map(|known| yaml(&known.document)).unwrap_or_default();
+    let after = yaml(&document.text);
     TextDiff::from_lines(&before, &after).unified_diff().header("cluster", "manifest").to_string()
 }

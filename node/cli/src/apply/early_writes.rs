@@ -68,7 +68,9 @@ impl EarlierDocuments {
                     documents::apply_quietly(server, &[document]).await?;
                 }
                 (Some(_), None) => {
-                    let (kind, name, request_id) = (kind.to_owned(), name.clone(), new_request_id());
+                    let kind = kind.to_owned();
+                    let name = name.clone();
+                    let request_id = new_request_id();
                     let request = DeleteResourceRequest { kind, name, request_id, ..Default::default() };
                     resources(server).await?.delete_resource(request).await?;
                 }

@@ -22,7 +22,8 @@ pub async fn execute(
     plan: &ApplyPlan,
     args: &ApplyArgs,
 ) -> Result<(), CliError> {
-    let (timeout, force) = (args.timeout, args.force);
+    let timeout = args.timeout;
+    let force = args.force;
     let name = &manifest.name;
     for step in &plan.steps {
         match step {

@@ -49,8 +49,8 @@ pub async fn unknown_lookup(
     Ok(changed.into_iter().find_map(|document| {
         let lookup =
             bindings(&document.text).0.into_values().find(|binding| !exists(&binding.lookup))?.lookup;
-        let (model, meant) =
-            (&document.key.name, did_you_mean(&lookup, lookups.iter().map(|one| one.name.as_str())));
+        let model = &document.key.name;
+        let meant = did_you_mean(&lookup, lookups.iter().map(|one| one.name.as_str()));
         Some(format!(
             "inputs {model}: there is no lookup '{lookup}'; declare it with `kind: Lookup` first{meant}"
         ))
@@ -87,7 +87,8 @@ pub async fn rebind(
             }
         }
     }
-    let (mut kept, mut warnings) = (Bindings::new(), Vec::new());
+    let mut kept = Bindings::new();
+    let mut warnings = Vec::new();
     for (input, binding) in dropped {
         let takes =
             |version: &str| Some(schemas.get(version)?.field(input).is_some_and(|field| field.is_used));
@@ -119,8 +120,8 @@ pub async fn rebind(
 /// The versions that get requests or copies, or that the route's rollout may give some.
 fn serving_versions(route: &Route) -> BTreeSet<&str> {
     let weighted = route.weights.iter().filter(|one| one.weight_ppm > 0 || !route.owner.is_empty());
-    let (rules, shadows) =
-        (route.rules.iter().map(|rule| &rule.version), route.shadows.iter().map(|shadow| &shadow.version));
+    let rules = route.rules.iter().map(|rule| &rule.version);
+    let shadows = route.shadows.iter().map(|shadow| &shadow.version);
     weighted.map(|one| &one.version).chain(rules).chain(shadows).map(String::as_str).collect()
 }
 
@@ -130,7 +131,8 @@ pub async fn warn(client: &mut AdminClient<Channel>, declared: &[Document]) {
         let model = document.key.name.to_string();
         let request = RequestSchemaRequest { model: model.clone(), version: String::new() };
         let Ok(schema) = client.request_schema(request).await else { continue };
-        let (schema, inputs) = (RequestSchema::from_wire(schema.into_inner()), bindings(&document.text));
+        let schema = RequestSchema::from_wire(schema.into_inner());
+        let inputs = bindings(&document.text);
         for problem in inputs.unused(&schema).into_iter().chain(inputs.unfit_default(&schema)) {
             output::remark(&format!("warning: inputs {model}: {problem}"));
         }

@@ -177,7 +177,8 @@ async fn apply(
     rollouts: Vec<RolloutManifest>,
     declared: Vec<Document>,
 ) -> Result<(), CliError> {
-    let (mut client, mut fetched) = (admin(server).await?, Vec::new());
+    let mut client = admin(server).await?;
+    let mut fetched = Vec::new();
     // A manifest without versions may add to a model that another manifest creates.
     models.sort_by_key(|manifest| !manifest.lists_versions);
     let mut plans: Vec<PlannedModel> = Vec::with_capacity(models.len());
@@ -343,7 +344,8 @@ fn warn_of_embedding_mix(manifest: &ModelManifest, current: Option<&Model>, plan
             known.iter().find(|version| version.label == *name || version.ordinal.to_string() == *name);
         let planned = manifest.versions.iter().find(|version| version.label == *name);
         found.cloned().or_else(|| {
-            let (sha256, outputs) = (planned?.artifact.sha256.clone(), known.last()?.outputs.clone());
+            let sha256 = planned?.artifact.sha256.clone();
+            let outputs = known.last()?.outputs.clone();
             Some(Version { label: name.clone(), sha256, outputs, ..Version::default() })
         })
     };

@@ -159,7 +159,8 @@ fn version(model: &str, label: &str, form: VersionSpec, folder: &Path) -> Parsed
     let settings = form.settings();
     version_settings::check(&settings).map_err(|refused| FieldError::new("", refused.to_string()))?;
     let wrong = |error: CliError| FieldError::new("", error.to_string());
-    let (label, path) = (label.to_string(), folder.join(&form.artifact));
+    let label = label.to_string();
+    let path = folder.join(&form.artifact);
     match (&form.remote, form.artifact.as_os_str().is_empty()) {
         (Some(remote), true) => {
             let name = remote.as_str().map_or_else(|| name_of_remote(model, &label), str::to_owned);

@@ -10,17 +10,20 @@ use starling_control::resources::Document;
 pub fn narrowed(stored: &str, declared: &Document) -> Result<Option<Document>, String> {
     let [mut whole, new] =
         [stored, &declared.text].map(|text| serde_json::from_str::<Value>(text).unwrap_or_default());
-    let (old, new) = (whole["spec"].clone(), &new["spec"]);
+    let old = whole["spec"].clone();
+    let new = &new["spec"];
     let list = |spec: &Value, field: &str| {
         serde_json::from_value::<Vec<String>>(spec[field].clone()).unwrap_or_default()
     };
     let union = |field: &str| {
-        let (mut all, added) = (list(&old, field), list(new, field));
+        let mut all = list(&old, field);
+        let added = list(new, field);
         let added = Vec::from_iter(added.into_iter().filter(|name| !names::is_match(&all, name)));
         all.extend(added);
         all
     };
-    let (dropped, mut hashed) = (union("drop"), union("hash"));
+    let dropped = union("drop");
+    let mut hashed = union("hash");
     hashed.retain(|name| !names::is_match(&dropped, name));
     let openness = |key: &&Value| ["hash", "plain"].iter().position(|word| *key == word);
     let key = [&old["key"], &new["key"]].into_iter().min_by_key(openness).cloned().unwrap_or_default();

@@ -43,7 +43,8 @@ pub fn steps(
 ) -> Result<Vec<Step>, String> {
     let of_kind =
         |kind: &'static str| declared.iter().filter(move |document| document.key.kind.as_str() == kind);
-    let (mut added, mut rebindings) = (Vec::new(), Vec::new());
+    let mut added = Vec::new();
+    let mut rebindings = Vec::new();
     for document in of_kind(Inputs::NAME) {
         let new = bindings(&document.text);
         let old = stored.get(document.key.name.as_str()).cloned().unwrap_or_default();
@@ -56,7 +57,8 @@ pub fn steps(
             rebindings.push(Step::Rebind(Rebinding { declared: document.clone(), dropped }));
         }
     }
-    let (mut early, mut late) = (Vec::new(), Vec::new());
+    let mut early = Vec::new();
+    let mut late = Vec::new();
     for document in of_kind(Capture::NAME) {
         let stored = captures.get(document.key.name.as_str());
         let narrow = stored.map(|stored| narrowed(stored, document)).transpose()?.flatten();
@@ -92,8 +94,8 @@ pub fn bindings(document: &str) -> Bindings {
 
 /// Adds the `old` bindings to a document. They win over its own.
 pub fn with_bindings(document: &Document, old: &Bindings) -> Result<Document, String> {
-    let (mut whole, mut all) =
-        (serde_json::from_str::<Value>(&document.text).unwrap_or_default(), bindings(&document.text));
+    let mut whole = serde_json::from_str::<Value>(&document.text).unwrap_or_default();
+    let mut all = bindings(&document.text);
     all.extend(old.clone());
     whole["spec"] = Value::Object(all);
     Document::read(whole, KINDS).map_err(|error| {
@@ -167,7 +169,8 @@ mod tests {
     fn while_traffic_moves_both_versions_have_their_bindings_and_in_the_end_only_the_new() {
         let all = ["", "a", "A", "ab", "ac", "Ac", "bc", "abc"];
         for (old, new) in all.into_iter().flat_map(|old| all.map(|new| (old, new))) {
-            let (before, after) = (bindings(&inputs(old).text), bindings(&inputs(new).text));
+            let before = bindings(&inputs(old).text);
+            let after = bindings(&inputs(new).text);
             let stored = BTreeMap::from([("churn".to_owned(), before.clone())]);
             let mut now = before.clone();
             for step in steps(&[inputs(new)], &stored, &BTreeMap::new(), 1).unwrap() {

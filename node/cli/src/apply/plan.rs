@@ -155,7 +155,8 @@ fn configuration(manifest: &ModelManifest, current: Option<&Model>) -> Result<Op
     for (list, index, version) in named_by_rules.chain(named_by_shadows) {
         if !is_known(manifest, current, version) {
             let path = format!("spec.{list}[{index}].version");
-            let (model, version) = (manifest.name.clone(), version.clone());
+            let model = manifest.name.clone();
+            let version = version.clone();
             return Err(PlanError::VersionUnknown { path, model, version });
         }
     }

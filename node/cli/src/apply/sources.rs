@@ -25,7 +25,8 @@ pub async fn fetch(
     current: Option<&Model>,
     trust_code: bool,
 ) -> Result<Vec<LocalCopy>, CliError> {
-    let (known, mut copies) = (current.map_or(&[][..], |model| &model.versions), Vec::new());
+    let known = current.map_or(&[][..], |model| &model.versions);
+    let mut copies = Vec::new();
     for version in &mut manifest.versions {
         let Some(ToFetch { source, spec, folder }) = version.to_fetch.take().map(|boxed| *boxed) else {
             continue;

@@ -73,7 +73,9 @@ async fn begin(
     load: &LoadSpec,
 ) -> Result<(Option<Statistics>, RunningBench), CliError> {
     let at_start = served.statistics().await;
-    let (server, payload, load) = (served.server.clone(), payload.clone(), load.clone());
+    let server = served.server.clone();
+    let payload = payload.clone();
+    let load = load.clone();
     let (tell, told) = oneshot::channel();
     let connect = move || {
         // After Ctrl-C nothing receives the load. It is then dropped, which ends it.
@@ -95,7 +97,8 @@ fn ask_at_window(
     running: &RunningBench,
     load: &LoadSpec,
 ) -> Option<JoinHandle<Option<Statistics>>> {
-    let (served, warm_up) = (served.clone(), running.until_window());
+    let served = served.clone();
+    let warm_up = running.until_window();
     let asking = async move {
         tokio::time::sleep(warm_up).await;
         served.statistics().await

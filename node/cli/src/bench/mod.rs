@@ -236,7 +236,8 @@ fn loads(args: &BenchArgs) -> Result<Vec<LoadSpec>, CliError> {
         let counts = if args.clients.is_empty() { DEFAULT_CLIENTS } else { &args.clients };
         counts.iter().map(|clients| Arrivals::Closed { clients: *clients }).collect()
     } else {
-        let (spacing, in_flight_max) = (args.spacing.into(), args.in_flight);
+        let spacing = args.spacing.into();
+        let in_flight_max = args.in_flight;
         args.rate.iter().map(|rate| Arrivals::Open { rate: *rate, spacing, in_flight_max }).collect()
     };
     let of_arrivals = |arrivals| {

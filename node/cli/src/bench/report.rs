@@ -185,7 +185,8 @@ fn wide_cells(outcome: &BenchResult) -> Vec<String> {
 
 /// Returns errors and doubts about a measurement, which the table does not show.
 fn remarks(measured: &LoadResult) -> Vec<String> {
-    let (load, outcome) = (&measured.load, &measured.outcome);
+    let load = &measured.load;
+    let outcome = &measured.outcome;
     let mut remarks = Vec::new();
     for (code, failures) in &outcome.errors {
         let example = failures.example.lines().next().unwrap_or_default();

@@ -196,7 +196,8 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
             return Ok(());
         }
     };
-    let (outputs, classes) = (&candidate.signature().outputs, candidate.model().classes());
+    let outputs = &candidate.signature().outputs;
+    let classes = candidate.model().classes();
     let measured = limits::measured_outputs(outputs, classes, args.score.as_deref());
     let measured = measured.map_err(|why| CliError::Local(format!("--score: {why}")))?;
     let score_classes = measured.score.map(|(output, _)| limits::score_classes(classes, &outputs[output]));
@@ -215,7 +216,8 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
         )?,
     };
     let pair = live.clone().map(|live| {
-        let (live, candidate) = (live.for_replay(), inspected.clone());
+        let live = live.for_replay();
+        let candidate = inspected.clone();
         let is_replayed = args.requests.is_none() && ModelPair::are_alike(&live, &candidate);
         match ModelPair::new(Arc::clone(&live), Arc::clone(&candidate)) {
             Err(refused) if !is_replayed => Err(refused),
@@ -375,7 +377,8 @@ async fn open(
             .with_sample_predictions(args.sample_predictions.as_deref())?;
     report.digest.clone_from(&artifact.sha256);
     artifact.save(pushed)?;
-    let (pushed, typed) = (pushed.display().to_string(), model.display().to_string());
+    let pushed = pushed.display().to_string();
+    let typed = model.display().to_string();
     let opened =
         LocalScorer::open(ModelFile::at(pushed.as_ref()), runtime_options, pipeline::threads()).await;
     let opened = opened.map_err(|error| CliError::Local(error.to_string().replace(&pushed, &typed)))?;
@@ -463,7 +466,8 @@ async fn beside<'a>(
             format!("{} rows cannot be asked of both. The first: {first}", HumanCount(count)),
         )
     };
-    let (mut found, mut note) = (Differences::default(), String::new());
+    let mut found = Differences::default();
+    let mut note = String::new();
     if let Some(logged) = logged {
         let skipped = logged.replay(Arc::new(for_log), &mut found).await?;
         if let Some(first) = &skipped.refusal {

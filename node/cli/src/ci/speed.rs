@@ -57,7 +57,8 @@ fn measure(models: &[Arc<LocalScorer>], rows: &[Vec<Tensor>]) -> Result<Vec<Time
         for turn in 0..models.len() {
             // None always runs after the same other one.
             let place = (round + turn) % models.len();
-            let (row, at) = (row.clone(), Instant::now());
+            let row = row.clone();
+            let at = Instant::now();
             match models[place].run(row) {
                 Ok(_) => times[place].push(at.elapsed()),
                 Err(RunFailure::Rows(reason) | RunFailure::Model(reason)) => refusal = reason,
@@ -99,10 +100,12 @@ fn latency(times: &Times, limit: u64) -> Check {
 }
 
 fn beside_live(candidate: &Times, live: &Times, allowed: Percent) -> Check {
-    let (here, there) = (candidate.within(50), live.within(50));
+    let here = candidate.within(50);
+    let there = live.within(50);
     let longer = here.as_secs_f64() / there.as_secs_f64().max(f64::MIN_POSITIVE) - 1.0;
     let is_allowed = here.as_nanos() * WHOLE <= there.as_nanos() * (WHOLE + u128::from(allowed.ppm()));
-    let (here, there) = (shown(here), shown(there));
+    let here = shown(here);
+    let there = shown(there);
     Check {
         value: Some(longer),
         found: format!("{:+.1}%", longer * 100.0),
@@ -141,7 +144,8 @@ mod tests {
 
     #[test]
     fn a_candidate_may_be_slower_by_as_much_as_was_said() {
-        let (candidate, live) = (times(120..=120), times(100..=100));
+        let candidate = times(120..=120);
+        let live = times(100..=100);
         for (allowed, passes) in [("20%", true), ("19.9%", false)] {
             let check = beside_live(&candidate, &live, allowed.parse().unwrap());
             assert_eq!((check.found.as_str(), check.passed), ("+20.0%", Some(passes)));

@@ -206,7 +206,8 @@ fn input_lines(schema: &RequestSchema) -> Vec<String> {
     if let Some(matrix) = schema.matrices.first()
         && !schema.has_lookups()
     {
-        let (name, datatype) = (matrix.input.name.clone(), matrix.input.data_type.name().to_owned());
+        let name = matrix.input.name.clone();
+        let datatype = matrix.input.data_type.name().to_owned();
         let tensor = tensor_line(&Tensor { name, datatype, shape: matrix.input.shape.clone() });
         let is_in_order = offered_fields(schema).map(|field| &field.name).eq(&matrix.columns);
         let columns = if is_in_order { "these".to_owned() } else { matrix.columns.join(", ") };

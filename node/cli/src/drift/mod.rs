@@ -233,10 +233,8 @@ async fn with_earlier_period(
     let parts = periods.every.map(|every| every.for_drift(args.last, end, &periods.zone)).transpose();
     let parts = parts.map_err(|error| CliError::Local(format!("--every: {error}")))?.unwrap_or_default();
     let until_us = periods.until_us.or_else(|| periods.every.map(|_| end));
-    let (before, now) = (
-        SqlPeriod::before(until_us, against, args.last),
-        SqlPeriod::before(until_us, args.last, Duration::ZERO),
-    );
+    let before = SqlPeriod::before(until_us, against, args.last);
+    let now = SqlPeriod::before(until_us, args.last, Duration::ZERO);
     let mut found =
         Box::pin(logged.against_period(&before, &now, &parts, &args.declared())).await?.into_response();
     if let Some(unknown) =

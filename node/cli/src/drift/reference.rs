@@ -135,7 +135,8 @@ pub async fn check_reference(table: &str) -> Result<(), CliError> {
         Selection { from: vec![table.to_owned()], limit: Some(ROWS_MIN as usize), ..Selection::default() };
     let source = Source::open(&selection, Arc::new(Quarantine::new(None, u64::MAX))).await?;
     let names = Vec::from_iter(source.columns().first().map(|column| column.name().clone()));
-    let (mut batches, mut rows) = (source.read(&[], &names).await?, 0);
+    let mut batches = source.read(&[], &names).await?;
+    let mut rows = 0;
     while let Some(batch) = batches.next().await {
         rows += batch?.len();
     }
@@ -275,7 +276,8 @@ async fn read(
     let options = MapOptions { maps: args.map.clone(), keep: args.ignore.clone() };
     let said = args.csv.iter().map(|(key, value)| (key.as_str(), value.as_str()));
     let csv = CsvForm::of(said).map_err(|reason| CliError::Local(format!("--csv {reason}")))?;
-    let (from, texts) = (vec![table.to_owned()], plan::texts(inputs, &options));
+    let from = vec![table.to_owned()];
+    let texts = plan::texts(inputs, &options);
     let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
     let selection = Selection { from, texts, csv, ..Selection::default() };
     let source = Source::open(&selection, Arc::clone(&quarantine)).await?;
@@ -338,7 +340,8 @@ fn add_columns(
     rules: &NamingRules<'_>,
 ) -> BTreeSet<String> {
     let NamingRules { inputs, categorical, has_digests } = *rules;
-    let (mut bins, mut uncompared) = (BINS_MAX, BTreeSet::new());
+    let mut bins = BINS_MAX;
+    let mut uncompared = BTreeSet::new();
     loop {
         reference.columns.clear();
         for (name, feature) in &read.features.by_name {
@@ -374,12 +377,14 @@ fn add_columns(
         bins = (bins * DOCUMENT_BYTES_MAX / bytes).clamp(BINS_MIN, bins - 1);
     }
     let mut excess = reference.document().len() + NOTE_BYTES - DOCUMENT_BYTES_MAX;
-    let (mut first, mut removed) = (String::new(), 0);
+    let mut first = String::new();
+    let mut removed = 0;
     while excess > 0
         && let Some((name, column)) = reference.columns.pop_last()
     {
         excess = excess.saturating_sub(name.len() + serde_json::json!(column).to_string().len());
-        (first, removed) = (name, removed + 1);
+        first = name;
+        removed += 1;
     }
     let reason =
         format!("this column and the {} after it by name exceed the summary's size limit", removed - 1);

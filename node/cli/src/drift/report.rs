@@ -42,10 +42,11 @@ fn threshold_and_psi(column: &ColumnDrift) -> [Option<f64>; 2] {
 }
 
 fn document(found: &DriftResponse, periods: &ReportPeriods) -> Value {
-    let (columns, has_reference) = (&found.columns, !found.version.is_empty());
+    let columns = &found.columns;
+    let has_reference = !found.version.is_empty();
     let column = |column: &ColumnDrift| {
-        let (ColumnDrift { name, drifted, measure, score, p_value, source, .. }, [threshold, psi]) =
-            (column, threshold_and_psi(column));
+        let ColumnDrift { name, drifted, measure, score, p_value, source, .. } = column;
+        let [threshold, psi] = threshold_and_psi(column);
         let mut shown = json!({ "column": name, "drifted": drifted, "measure": measure, "score": score, "threshold": threshold, "psi": psi });
         if has_reference {
             shown["p_value"] = json!(p_value);
@@ -183,7 +184,8 @@ fn table(found: &DriftResponse, model: &str) -> Vec<String> {
         ));
     }
     if let Some(DriftVerdict { columns, drifted }) = found.alert.as_ref().filter(|alert| alert.columns > 0) {
-        let (count, share) = (drifted.len(), drifted.len() as f64 / f64::from(*columns) * 100.0);
+        let count = drifted.len();
+        let share = drifted.len() as f64 / f64::from(*columns) * 100.0;
         let named = if drifted.is_empty() {
             String::new()
         } else {

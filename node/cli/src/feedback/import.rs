@@ -103,8 +103,10 @@ pub async fn run(server: &str, args: ImportArgs) -> Result<(), CliError> {
     let defaults = ItemDefaults { model: args.model.clone(), label_only: args.label_only };
     let mut items = Items::open(&args.file, &args.map, defaults).await?;
     let client = connection::feedback(server).await?;
-    let (progress, mut summary) = (progress(), Summary::default());
-    let (mut sending, mut keys_sent) = (FuturesOrdered::new(), VecDeque::<HashSet<String>>::new());
+    let progress = progress();
+    let mut summary = Summary::default();
+    let mut sending = FuturesOrdered::new();
+    let mut keys_sent = VecDeque::<HashSet<String>>::new();
     let read = loop {
         // A batch is read only when it is sent, because the file may be larger than memory.
         let batch = next_batch(&mut items, &mut summary).await;

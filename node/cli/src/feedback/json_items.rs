@@ -73,7 +73,10 @@ impl JsonItems {
 
     /// Reads up to the comma or bracket that ends an element of the list.
     fn element(&mut self) -> io::Result<Vec<u8>> {
-        let (mut element, mut depth, mut is_in_string, mut is_escaped) = (Vec::new(), 0_u32, false, false);
+        let mut element = Vec::new();
+        let mut depth = 0_u32;
+        let mut is_in_string = false;
+        let mut is_escaped = false;
         while element.len() < ITEM_BYTES_MAX {
             let next = self.reader.fill_buf()?.first().copied();
             let byte = next.ok_or_else(|| io::Error::other("the file ends before the list does"))?;

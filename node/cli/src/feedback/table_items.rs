@@ -121,7 +121,8 @@ fn fields_of(columns: &[String], map: &[(String, String)]) -> Result<Vec<(String
     }
     for needed in [&["decision", "request_id"][..], &["value", "label", "flag", "retract"][..]] {
         if !fields.iter().any(|(_, field)| needed.contains(field)) {
-            let (names, first) = (needed.join(" or "), needed[0]);
+            let names = needed.join(" or ");
+            let first = needed[0];
             return Err(format!(
                 "no column is called {names}; there are {listed}. --map COLUMN={first} names one"
             ));

@@ -227,7 +227,8 @@ impl Parser<'_> {
 /// Reads the escape after a backslash, and returns its length. `\157` and `\x6f` are bytes, several of which
 /// may form one character.
 fn unescape(escape: &str, text: &mut Vec<u8>) -> Option<usize> {
-    let (letter, digits) = (escape.chars().next()?, escape.get(1..).unwrap_or_default());
+    let letter = escape.chars().next()?;
+    let digits = escape.get(1..).unwrap_or_default();
     let byte = match letter {
         'a' => 0x07,
         'b' => 0x08,

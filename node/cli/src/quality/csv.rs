@@ -73,7 +73,8 @@ pub(super) fn print(
     }
     if let Some(QualityComparison { baseline, candidate, metrics, logged, rows, .. }) = &response.comparison {
         let [from, until] = [response.from_unix_us, response.until_unix_us].map(|time| periods.time(time));
-        let (logged, labeled) = (logged.to_string(), rows.to_string());
+        let logged = logged.to_string();
+        let labeled = rows.to_string();
         for (side, (scope, version)) in
             [("baseline", baseline), ("candidate", candidate), ("difference", candidate)]
                 .into_iter()

@@ -118,7 +118,8 @@ fn lines(
     let time = |unix_us: i64| periods.time(unix_us);
     let QualityResponse { model, from_unix_us, until_unix_us, positive, .. } = response;
     let positive = if positive.is_empty() { String::new() } else { format!(", positive class {positive}") };
-    let (from, until) = (time(*from_unix_us), time(*until_unix_us));
+    let from = time(*from_unix_us);
+    let until = time(*until_unix_us);
     let mut lines =
         vec![format!("model {model}: predictions from {from} to {until}{positive}; 95% intervals")];
     let account = label_account(response, |count| HumanCount(count).to_string());
@@ -335,7 +336,8 @@ mod tests {
 
     fn group(segment_value: &str, auc: Option<f64>) -> QualityGroup {
         let unknown = if auc.is_none() { "there are only 3 labels" } else { "" }.to_owned();
-        let (low, high) = (auc.map(|auc| auc - 0.05), auc.map(|auc| auc + 0.05));
+        let low = auc.map(|auc| auc - 0.05);
+        let high = auc.map(|auc| auc + 0.05);
         QualityGroup {
             version: "v1".to_owned(),
             segment: "country".to_owned(),

@@ -96,11 +96,14 @@ impl Candidate {
                 .await?;
         let folder = tempfile::tempdir().map_err(local)?;
         let maker = Maker { server, args, settings, copy: &copy, folder: folder.path() };
-        let (mut heritage, mut live_files, mut lacks_sample) = (Heritage::default(), None, false);
+        let mut heritage = Heritage::default();
+        let mut live_files = None;
+        let mut lacks_sample = false;
         if let Some(live) = live {
             let (files, offered) = maker.heritage(live).await?;
             heritage = Box::pin(maker.confirmed(offered.clone(), live, &files)).await?;
-            (live_files, lacks_sample) = (Some(files), offered.sample != heritage.sample);
+            live_files = Some(files);
+            lacks_sample = offered.sample != heritage.sample;
         }
         let artifact = maker.artifact(&heritage)?;
         let mut unknown =
@@ -155,7 +158,8 @@ struct Maker<'a> {
 impl Maker<'_> {
     /// The files of the live version, and what the candidate could inherit from them.
     async fn heritage(&self, live: &Version) -> Result<(ModelFiles, Heritage), CliError> {
-        let (Self { args, copy, .. }, live_file) = (self, self.folder.join("live"));
+        let Self { args, copy, .. } = self;
+        let live_file = self.folder.join("live");
         pull::download(self.server, &args.model, &live.label, &mut File::create(&live_file).map_err(local)?)
             .await?;
         let (files, sample) = ModelFiles::read(&live_file, Some(self.folder)).map_err(local)?;
@@ -230,7 +234,8 @@ impl Maker<'_> {
         live: &str,
     ) -> Result<LiveOptions, CliError> {
         let inspect = async |heritage: &Heritage| {
-            let (artifact, mut client) = (self.artifact(heritage)?, admin(self.server).await?);
+            let artifact = self.artifact(heritage)?;
+            let mut client = admin(self.server).await?;
             model::send(&self.args.model, live, self.settings, &artifact, |parts| {
                 client.inspect_classes(parts)
             })
@@ -295,7 +300,9 @@ impl Maker<'_> {
     }
 
     fn artifact(&self, heritage: &Heritage) -> Result<LocalArtifact, CliError> {
-        let (version, copy, flags) = (&self.args.version, self.copy, self.args.version.all_options());
+        let version = &self.args.version;
+        let copy = self.copy;
+        let flags = self.args.version.all_options();
         let declared = match Declared::by(&flags) {
             Declared::Nothing if heritage.has(OptionKey::Task) => Declared::Text,
             declared => declared,

@@ -123,7 +123,8 @@ impl Known {
             (None, []) => return Ok(None),
             (None, [only]) => &only.version,
             (None, _) => {
-                let (name, split) = (&self.model.name, super::get::weights(weights));
+                let name = &self.model.name;
+                let split = super::get::weights(weights);
                 let why = format!(
                     "the traffic of {name} is split ({split}); give one version all of it first, with `starling route set`"
                 );
@@ -150,7 +151,8 @@ impl Known {
         self.same(candidate).chain(by_person).find_map(|version| {
             let version =
                 self.model.versions.iter().find(|it| it.label == version.objection).unwrap_or(version);
-            let (model, label) = (&self.model.name, &version.label);
+            let model = &self.model.name;
+            let label = &version.label;
             let last = self
                 .last_rollout_of(label)
                 .filter(|last| rollout::outcome(last).is_err() && last.ending() != RolloutEnding::None);
@@ -224,7 +226,8 @@ async fn monitored(
 }
 
 async fn begin(server: &str, args: &ReleaseArgs) -> Result<Begun, CliError> {
-    let (model, template) = (&args.model, plan::template(server, args.template.as_deref()).await?);
+    let model = &args.model;
+    let template = plan::template(server, args.template.as_deref()).await?;
     let before = Known::fetch(server, model).await?;
     let candidate = Box::pin(Candidate::new(server, args, before.live()?)).await?;
     // Another run may have pushed the model meanwhile.
@@ -343,7 +346,8 @@ async fn push(
     known: &Known,
     candidate: &Candidate,
 ) -> Result<String, CliError> {
-    let (mut client, Candidate { artifact, settings, copy, .. }) = (admin(server).await?, candidate);
+    let mut client = admin(server).await?;
+    let Candidate { artifact, settings, copy, .. } = candidate;
     let mut label = label_for(args, known, candidate);
     if known.pushed(candidate, args.label.as_deref()).is_none() {
         let uploaded = model::upload(&mut client, &args.model, &label, *settings, artifact).await;

@@ -71,7 +71,8 @@ impl ReleasePlan {
         new_inputs: &[String],
         (from, to): (&str, &str),
     ) -> Result<Self, CliError> {
-        let (model, to) = (model.parse().map_err(local)?, to.parse().map_err(local)?);
+        let model = model.parse().map_err(local)?;
+        let to = to.parse().map_err(local)?;
         let plan = template.plan(&model, &to).map_err(|error| local(format!("the template: {error}")))?;
         let from = Some(from.parse::<VersionRef>().map_err(local)?);
         Ok(Self(RolloutSpec { from, new_inputs: new_inputs.to_vec(), ..plan }))
@@ -83,7 +84,8 @@ impl ReleasePlan {
 
     /// Lines such as `canary from v7: 10% for 2m, 50% for 2m, 100%`.
     pub(super) fn lines(&self) -> Vec<String> {
-        let (plan, candidate) = (&self.0, Ordinal::new(2));
+        let plan = &self.0;
+        let candidate = Ordinal::new(2);
         let ordinal =
             |version: &VersionChoice| if *version == plan.from { Ordinal::new(1) } else { candidate };
         let Ok(numbered) = plan.resolved(|version| Ok::<_, Infallible>(ordinal(version)));

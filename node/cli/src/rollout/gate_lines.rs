@@ -35,8 +35,10 @@ fn lines(gates: &[GateSeries]) -> Vec<String> {
 
 fn row(series: &GateSeries) -> Option<Vec<String>> {
     let values = || series.points.iter().map(|point| point.value);
-    let (lowest, highest) = (values().reduce(f64::min)?, values().reduce(f64::max)?);
-    let (gate, guardrail) = (series.gate.clone(), series.guardrail.clone());
+    let lowest = values().reduce(f64::min)?;
+    let highest = values().reduce(f64::max)?;
+    let gate = series.gate.clone();
+    let guardrail = series.guardrail.clone();
     let shown = if gate.as_ref().is_some_and(words::is_rate) { words::rate } else { words::number };
     Some(vec![
         words::requirement(&RolloutGateReport { gate, guardrail, ..RolloutGateReport::default() }),

@@ -34,7 +34,8 @@ pub async fn label_advice(server: &str, spec: &RolloutSpec) -> Result<Vec<String
             Status::failed_precondition(QualityError::NotDeclared(spec.model.clone()).to_string()).into()
         );
     }
-    let (model, versions) = (spec.model.clone(), vec![spec.from.clone()]);
+    let model = spec.model.clone();
+    let versions = vec![spec.from.clone()];
     let mut request = tonic::Request::new(QualityRequest { model, versions, ..QualityRequest::default() });
     request.set_timeout(MEASURING_TIME_MAX);
     let no_advice = |reason: &str| Ok(vec![format!("no `minLabels` can be recommended: {reason}")]);
@@ -61,7 +62,8 @@ fn line(gate: &RolloutGate, stable: &QualityGroup, label: &str) -> Option<String
             "{name}: the gate decides at {labels} labels; {label} has no {name} yet to tell whether that is enough"
         ));
     };
-    let (margin, alpha) = (test.margin_micro as f64 / 1e6, Alpha::new(f64::from(gate.alpha_ppm) / 1e6).ok()?);
+    let margin = test.margin_micro as f64 / 1e6;
+    let alpha = Alpha::new(f64::from(gate.alpha_ppm) / 1e6).ok()?;
     let needed = labels_needed(standard_error_of(low, high), stable.measured, margin, alpha);
     let needed = needed.max(100).saturating_add(99) / 100 * 100;
     // The margin that can be proven shrinks with the root of the labels.

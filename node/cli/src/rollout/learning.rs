@@ -39,7 +39,8 @@ pub(super) async fn run(server: &str, args: DropArgs) -> Result<(), CliError> {
     };
     let answer = rollouts(server).await?.drop_rollout_learning(request).await?.into_inner();
     if answer.changed {
-        let (from, to) = (answer.forgotten_from_unix_us, answer.forgotten_to_unix_us);
+        let from = answer.forgotten_from_unix_us;
+        let to = answer.forgotten_to_unix_us;
         let window = format!("{} to {}", moment::shown(from), moment::shown(to));
         return output::print_done(&format!(
             "rollout {name} has forgotten the rewards of {window} (log index {}); `starling rollout history {name}` says how many",

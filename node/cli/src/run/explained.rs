@@ -79,7 +79,8 @@ impl FactorPlan {
         let options = &mut plan.options;
         // A declared class belongs to the declared output.
         if args.factors_output.is_some() {
-            (options.output, options.class) = (args.factors_output.clone(), None);
+            options.output = args.factors_output.clone();
+            options.class = None;
         }
         options.class = args.factors_class.clone().or_else(|| options.class.take());
         options.direction = args.factors_direction.unwrap_or(options.direction);

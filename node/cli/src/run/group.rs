@@ -40,7 +40,8 @@ mod tests {
     #[test]
     fn files_of_one_name_have_groups_of_their_own() {
         let of = |path: &str| names(path, true, FROM, TO);
-        let (ann, bob) = (of("/home/ann/model.onnx"), of("/home/bob/model.onnx"));
+        let ann = of("/home/ann/model.onnx");
+        let bob = of("/home/bob/model.onnx");
         assert_eq!(ann.before, "starling-model-payments-scores");
         assert_eq!(ann.before, bob.before);
         assert_ne!(ann.now, bob.now);

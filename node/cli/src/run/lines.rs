@@ -24,7 +24,8 @@ pub(super) async fn answer_lines(mut answers: StreamScorer) -> Result<(), CliErr
         }
     });
     let answer = move || {
-        let (mut number, mut some) = (0, Vec::new());
+        let mut number = 0;
+        let mut some = Vec::new();
         while lines.blocking_recv_many(&mut some, LINES_AT_ONCE) > 0 {
             let read = some.drain(..).collect::<Result<Vec<Vec<u8>>, _>>();
             let read = read.map_err(|error| CliError::Local(format!("standard input: {error}")))?;

@@ -46,7 +46,8 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
             ));
         }
         // The predictor names the model.
-        (args.model, args.other_files) = (last.clone(), earlier.to_vec());
+        args.model = last.clone();
+        args.other_files = earlier.to_vec();
     }
     if !args.options.is_empty() && (args.on_cluster || !args.is_of_file()) {
         let why =

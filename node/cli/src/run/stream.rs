@@ -34,8 +34,10 @@ pub(super) async fn answers(server: &str, args: &RunArgs) -> Result<StreamScorer
         ModelLocation::cluster(server, &args.model, &args.version, on_outage).await?
     };
     let options = args.options();
-    let (runtime, row_path) = (tokio::runtime::Handle::current(), args.value.clone());
-    let (parameters, has_left_out_fields) = (args.call_options().request_parameters(), false.into());
+    let runtime = tokio::runtime::Handle::current();
+    let row_path = args.value.clone();
+    let parameters = args.call_options().request_parameters();
+    let has_left_out_fields = false.into();
     Ok(StreamScorer {
         runtime,
         model,
@@ -49,7 +51,8 @@ pub(super) async fn answers(server: &str, args: &RunArgs) -> Result<StreamScorer
 
 /// Runs until Ctrl-C. Messages that were answered by then are neither lost nor answered again.
 pub(super) async fn stream_here(server: &str, args: RunArgs) -> Result<(), CliError> {
-    let (from, to) = (args.from.first().cloned().unwrap_or_default(), args.to.clone().unwrap_or_default());
+    let from = args.from.first().cloned().unwrap_or_default();
+    let to = args.to.clone().unwrap_or_default();
     if args.from.len() > 1 || !args.is_plain() {
         let why = "a stream has one topic, and all of its messages: --where, --query, --limit, --factors and --dry-run are for files";
         return Err(CliError::Local(why.to_owned()));

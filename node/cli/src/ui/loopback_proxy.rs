@@ -90,9 +90,11 @@ impl LoopbackProxy {
         loop {
             let accepted = self.listener.accept().await;
             let (stream, _) = accepted.map_err(|error| CliError::Local(format!("the door: {error}")))?;
-            let (keeper, way) = (Arc::clone(&self.keeper), self.way.clone());
+            let keeper = Arc::clone(&self.keeper);
+            let way = self.way.clone();
             let service = service_fn(move |request| {
-                let (keeper, way) = (Arc::clone(&keeper), way.clone());
+                let keeper = Arc::clone(&keeper);
+                let way = way.clone();
                 async move { Ok::<_, Infallible>(answer(&keeper, &way, request).await) }
             });
             // An error here means that the browser has gone.
@@ -171,7 +173,8 @@ mod tests {
     fn the_first_browser_enters_and_nobody_else() {
         let keeper = AccessGuard::new(4000);
         let judge = |path: &str, host: &str, cookie: &str| keeper.judge(path, &headers(host, cookie));
-        let (here, first) = ("127.0.0.1:4000", keeper.first_path.as_str());
+        let here = "127.0.0.1:4000";
+        let first = keeper.first_path.as_str();
         let is_refused = |verdict: Verdict| matches!(verdict, Verdict::Refused(_));
         assert!(is_refused(judge("/ui/", here, "")));
         assert!(is_refused(judge(first, "evil.example:4000", "")), "a name that leads to this machine");

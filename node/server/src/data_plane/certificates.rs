@@ -79,8 +79,8 @@ mod tests {
             path
         };
         let secret = ClusterSecret::generate();
-        let (certificate, nothing) =
-            (file("tls.crt", &authority(&secret).unwrap().pem), file("nothing", "x"));
+        let certificate = file("tls.crt", &authority(&secret).unwrap().pem);
+        let nothing = file("nothing", "x");
         let error = read(&nothing, &nothing).err().unwrap().to_string();
         assert!(error.contains("nothing holds no certificate in PEM"), "{error}");
         let error = read(&certificate, &nothing).err().unwrap().to_string();

@@ -160,7 +160,8 @@ impl ConnectionState {
     /// `address` is the client's address, and `dialled` is the address of this node that the client used.
     pub(super) fn new(port: Arc<Port>, address: SocketAddr, dialled: IpAddr) -> Self {
         let unsent = Arc::new(UnsentResponses::new(port.answer_room.clone()));
-        let (is_private, owner) = (Arc::default(), Arc::default());
+        let is_private = Arc::default();
+        let owner = Arc::default();
         let peer = Peer { address, dialled, is_private, unsent, owner };
         Self { port, peer, heads: HeaderTracker::default() }
     }
@@ -206,7 +207,8 @@ pub(super) async fn serve_connection(
     permit: ConnectionPermit,
     end: CancellationToken,
 ) {
-    let (port, peer) = (link.port.name, link.peer.address);
+    let port = link.port.name;
+    let peer = link.peer.address;
     let stream = match tokio::net::TcpStream::from_std(stream) {
         Ok(stream) => stream,
         Err(error) => {

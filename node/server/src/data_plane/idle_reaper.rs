@@ -58,7 +58,8 @@ impl Record {
 
     fn judge(&mut self, context: Snapshot, patience: ClientTimeouts, now: Instant) -> Option<CloseCause> {
         if context.unsent_bytes == 0 || context.taken != self.taken {
-            (self.taken, self.taken_at) = (context.taken, now);
+            self.taken = context.taken;
+            self.taken_at = now;
         } else if now - self.taken_at >= patience.write_stall {
             return Some(CloseCause::NothingTaken);
         }
@@ -103,7 +104,9 @@ impl IdleReaper {
             }
             let Some(fault) = record.judge(context, patience, now) else { return true };
             link.port.count_closed(fault.as_str());
-            let (port, peer, reason) = (link.port.name, link.peer.address, fault.as_str());
+            let port = link.port.name;
+            let peer = link.peer.address;
+            let reason = fault.as_str();
             tracing::debug!(port, %peer, reason, unsent_bytes = context.unsent_bytes, "a connection is closed");
             task.abort();
             false

@@ -28,8 +28,8 @@ impl Validity {
     fn of_one(certificate: &CertificateDer<'_>) -> Option<Self> {
         let certificate = ParsedCertificate::try_from(certificate).ok()?;
         let refused_at = |seconds: u64| {
-            let (nobody, at) =
-                (RootCertStore::empty(), UnixTime::since_unix_epoch(Duration::from_secs(seconds)));
+            let nobody = RootCertStore::empty();
+            let at = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
             match verify_server_cert_signed_by_trust_anchor(&certificate, &nobody, &[], at, &[]) {
                 Err(Error::InvalidCertificate(reason)) => Some(reason),
                 _ => None,
@@ -65,7 +65,8 @@ mod tests {
 
     #[test]
     fn a_chain_is_valid_while_all_of_it_is() {
-        let (long, short) = (certificate(1971, 2100), certificate(1972, 1974));
+        let long = certificate(1971, 2100);
+        let short = certificate(1972, 1974);
         let of = |chain: &[CertificateDer<'_>]| Validity::of(chain);
         assert_eq!(
             of(std::slice::from_ref(&short)),

@@ -85,7 +85,8 @@ impl UnsentResponses {
         if answer_bytes < COUNTED_BYTES_MIN {
             return Ok(());
         }
-        let (own, all) = (self.bytes.load(Relaxed) + self.unread_bytes.load(Relaxed), self.room.bytes());
+        let own = self.bytes.load(Relaxed) + self.unread_bytes.load(Relaxed);
+        let all = self.room.bytes();
         let own_max = self.max_bytes();
         let is_over = |others: u64, max: u64| others > 0 && others + answer_bytes as u64 > max;
         let text = if is_over(own, own_max) {
@@ -381,7 +382,8 @@ mod tests {
     #[test]
     fn a_client_that_reads_nothing_is_refused_before_others_are() {
         let room = room();
-        let (silent, other) = (client(&room), client(&room));
+        let silent = client(&room);
+        let other = client(&room);
         silent.check_budget(100 * KIB).expect("one that is alone");
         let _unread = silent.hold(16 * KIB as u64);
         let refused = silent.check_budget(KIB).unwrap_err();

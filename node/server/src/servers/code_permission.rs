@@ -55,7 +55,9 @@ mod tests {
     #[test]
     fn code_comes_from_the_nodes_own_user_and_from_tokens_that_allow_it() {
         use RequestOrigin::{OtherMachine, OwnUser, ThisMachine};
-        let (nothing, plain, with_code) = (Err(CodeForbidden::NoToken), by_token(false), by_token(true));
+        let nothing = Err(CodeForbidden::NoToken);
+        let plain = by_token(false);
+        let with_code = by_token(true);
         for (shown, origin, is_insecure, expected) in [
             (nothing, OwnUser, false, Ok(())),
             (nothing, OwnUser, true, Ok(())),

@@ -326,7 +326,9 @@ pub(super) struct Endpoint {
 
 impl Endpoint {
     fn new(name: &'static str, least: Role) -> Self {
-        let (answered, is_page, accepts_signature) = (OnceLock::new(), is_page(name), name == SIGNED);
+        let answered = OnceLock::new();
+        let is_page = is_page(name);
+        let accepts_signature = name == SIGNED;
         Self {
             name,
             least,
@@ -481,7 +483,8 @@ mod tests {
 
     #[test]
     fn each_takes_the_role_of_those_who_need_it() {
-        let (grpc, rest) = (Endpoints::grpc(), Endpoints::rest());
+        let grpc = Endpoints::grpc();
+        let rest = Endpoints::rest();
         for (endpoints, path, least) in [
             (&grpc, "/grpc.health.v1.Health/Check", Some(Anyone)),
             (&grpc, "/inference.GRPCInferenceService/ModelInfer", Some(Predictor)),

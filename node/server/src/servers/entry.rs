@@ -116,7 +116,8 @@ impl PortEntry {
         };
         // Probes and Prometheus come every few seconds, and belong to no trace.
         let tracer = if protocol == PortProtocol::Metrics { None } else { node.tracer.clone() };
-        let (node, ids) = (Arc::clone(node), RequestIds::new());
+        let node = Arc::clone(node);
+        let ids = RequestIds::new();
         let entry = Self { protocol, endpoints, router, refusal_page: None, node, ids, tracer };
         // The counters exist before the first request, so that Prometheus can compute a rate.
         for endpoint in PREDICTIONS.iter().filter_map(|path| entry.endpoints.at(path)) {

@@ -164,9 +164,11 @@ impl FeedbackService {
         let models = auth(request.extensions())?.models.clone();
         let headers = request.metadata().as_ref().clone();
         let (sender, receiver) = mpsc::channel(ANSWERS_QUEUED_MAX);
-        let (node, mut requests) = (self.node.clone(), request.into_inner());
+        let node = self.node.clone();
+        let mut requests = request.into_inner();
         tokio::spawn(async move {
-            let (timeout, mut has_begun) = (node.settings.admin_timeout, false);
+            let timeout = node.settings.admin_timeout;
+            let mut has_begun = false;
             loop {
                 let next = tokio::select! {
                     next = requests.message() => next,

@@ -46,7 +46,8 @@ impl Departure {
 }
 
 fn custodians(running: &RunningNode) -> Vec<NodeId> {
-    let (me, health) = (running.consensus.node_id(), running.peers.health().borrow().clone());
+    let me = running.consensus.node_id();
+    let health = running.peers.health().borrow().clone();
     staying(&running.consensus.applied().state, &health, me, me)
 }
 
@@ -136,7 +137,8 @@ pub(super) async fn before_removal(node: Arc<Node>, is_final: bool) -> Result<()
     if !is_final {
         return prepare(running, Departure::Removal).await;
     }
-    let (control, grace) = (node.control.clone(), node.settings.shutdown_grace);
+    let control = node.control.clone();
+    let grace = node.settings.shutdown_grace;
     let task = control.spawn(async move {
         tracing::info!("this node is being removed: it stops serving, and hands over its data");
         node.leave();
@@ -180,7 +182,8 @@ impl TimeLimit<'_> {
         &self,
         step: impl Fn() -> F,
     ) -> Result<T, String> {
-        let (began, mut reason) = (Instant::now(), "`shutdown_grace` is over".to_owned());
+        let began = Instant::now();
+        let mut reason = "`shutdown_grace` is over".to_owned();
         loop {
             match tokio::time::timeout_at(self.deadline.into(), step()).await {
                 Ok(Ok(done)) => return Ok(done),

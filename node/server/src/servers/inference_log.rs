@@ -46,8 +46,10 @@ pub(super) async fn query(
     let answer = async {
         // Other users of this machine must not read the predictions.
         let folder = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()?;
-        let (out, mut events) = (folder.path().join("answer"), None);
-        let (sees_all, mut lost) = (models.are_all(), Vec::new());
+        let out = folder.path().join("answer");
+        let mut events = None;
+        let sees_all = models.are_all();
+        let mut lost = Vec::new();
         // The event history is written to a file only for callers with access to all models, and only if the
         // query mentions it.
         if sees_all && sql.contains("events") {
@@ -76,7 +78,9 @@ async fn write_events(
     path: &Path,
     timeout: Duration,
 ) -> Result<Vec<String>, InferenceLogError> {
-    let (mut file, mut from, mut notes) = (BufWriter::new(std::fs::File::create(path)?), 0, Vec::new());
+    let mut file = BufWriter::new(std::fs::File::create(path)?);
+    let mut from = 0;
+    let mut notes = Vec::new();
     loop {
         let page = page(running, EventFilter::Audit, from, EVENTS_AT_ONCE, timeout).await;
         let page = page.map_err(|status| InferenceLogError::Failed(status.message().to_owned()))?;

@@ -77,7 +77,8 @@ where
     B::Error: Display,
 {
     let terms = terms.into();
-    let (mut pieces, mut waiting) = (BodyBuffer::default(), ReadTimer::default());
+    let mut pieces = BodyBuffer::default();
+    let mut waiting = ReadTimer::default();
     while let Some(frame) = waiting.next_frame(&mut body, pieces.len(), terms).await? {
         let frame = frame.map_err(|error| BodyError::Broken(error.to_string()))?;
         if let Ok(data) = frame.into_data() {

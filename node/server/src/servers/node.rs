@@ -209,7 +209,8 @@ impl Node {
     pub(crate) fn alone(settings: Settings) -> Arc<Self> {
         let metrics = Metrics::new().expect("metrics");
         let onnx = EngineContext::find_and_load().expect("ONNX Runtime");
-        let (security, here) = (Security::new(false, false), Handle::current());
+        let security = Security::new(false, false);
+        let here = Handle::current();
         Self::new(settings, metrics, onnx, security, here.clone(), here, None)
     }
 }

@@ -173,7 +173,8 @@ mod tests {
     async fn what_has_come_counts_while_its_client_is_waited_for_and_no_longer() {
         let admission = admission(100);
         let terms = ReadLimits { patience: LONG, admission: Some(&admission) };
-        let (mut waiting, mut body) = (ReadTimer::default(), unfinished(1));
+        let mut waiting = ReadTimer::default();
+        let mut body = unfinished(1);
         waiting.next_frame(&mut body, 0, terms).await.unwrap();
         assert!(has_room(&admission, 100), "what is there when it is read is not counted");
         assert!(waiting.next_frame(&mut body, 60, terms).now_or_never().is_none());
@@ -207,7 +208,8 @@ mod tests {
     #[tokio::test]
     async fn each_next_piece_has_its_time() {
         let terms = ReadLimits::from(Duration::from_millis(20));
-        let (mut waiting, mut body) = (ReadTimer::default(), unfinished(3));
+        let mut waiting = ReadTimer::default();
+        let mut body = unfinished(3);
         for _ in 0..3 {
             waiting.next_frame(&mut body, 0, terms).await.expect("it is there");
         }

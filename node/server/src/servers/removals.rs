@@ -63,7 +63,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_removal_outlasts_its_caller_and_a_retry_gets_its_result() {
-        let (removals, key) = (Removals::default(), (RequestId::new(uuid::Uuid::now_v7()), NodeId::new(7)));
+        let removals = Removals::default();
+        let key = (RequestId::new(uuid::Uuid::now_v7()), NodeId::new(7));
         let (finish, finished) = tokio::sync::oneshot::channel();
         let start = || {
             tokio::spawn(async {

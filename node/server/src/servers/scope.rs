@@ -203,7 +203,8 @@ mod tests {
 
     #[test]
     fn a_thing_is_hidden_unless_it_declares_what_it_is_about() {
-        let (state, theirs) = (State::default(), ModelPatterns::of(vec!["eta*".to_owned()]));
+        let state = State::default();
+        let theirs = ModelPatterns::of(vec!["eta*".to_owned()]);
         for (thing, expected) in [
             ("model eta", Access::All),
             ("version eta-2 v5", Access::All),

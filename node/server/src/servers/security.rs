@@ -187,7 +187,8 @@ impl Security {
     /// With `insecure`, everybody who can reach a port may do everything. `tls_enabled` says whether the node
     /// uses TLS for clients.
     pub fn new(insecure: bool, tls_enabled: bool) -> Self {
-        let (tokens, sessions) = (Arc::default(), Arc::default());
+        let tokens = Arc::default();
+        let sessions = Arc::default();
         Self { insecure, trusts_loopback: true, tls_enabled, tokens, provider: None, sessions }
     }
 
@@ -282,7 +283,8 @@ impl Security {
         let session = match &self.provider {
             Some(provider) if !token.starts_with(tokens::PREFIX) => {
                 let (auth, role, ends_at) = provider.identify_until(token)?;
-                let (name, role) = (auth.principal.as_str().to_owned(), role.to_string());
+                let name = auth.principal.as_str().to_owned();
+                let role = role.to_string();
                 Session { exp: last.min(ends_at), who: SessionUser::Person { name, role } }
             }
             _ => {
@@ -391,7 +393,8 @@ pub(super) fn bearer(headers: &HeaderMap) -> Option<&str> {
 fn is_of_other_site<B>(request: &Request<B>) -> bool {
     let text =
         |name: &HeaderName| request.headers().get(name).map(|value| value.to_str().unwrap_or_default());
-    let (origin, site) = (text(&ORIGIN), text(&SEC_FETCH_SITE));
+    let origin = text(&ORIGIN);
+    let site = text(&SEC_FETCH_SITE);
     let is_browser = origin.is_some()
         || site.is_some()
         || text(&USER_AGENT).is_some_and(|agent| agent.starts_with("Mozilla/"));
@@ -499,7 +502,8 @@ mod tests {
 
     #[test]
     fn a_caller_is_local_only_with_loopback_at_both_ends() {
-        let (security, secret) = (Security::new(false, true), ClusterSecret::generate());
+        let security = Security::new(false, true);
+        let secret = ClusterSecret::generate();
         security.trust(std::slice::from_ref(&secret));
         let bearer = format!("Bearer {}", tokens::of_secret(&secret));
         let nobody = Err(AuthError::Nobody);
@@ -548,7 +552,8 @@ mod tests {
 
     #[test]
     fn others_need_tls_and_a_token_unless_the_node_is_insecure() {
-        let (clear, private) = (peer("192.0.2.7:4", false), peer("192.0.2.7:4", true));
+        let clear = peer("192.0.2.7:4", false);
+        let private = peer("192.0.2.7:4", true);
         assert_eq!(identified(&Security::new(false, false), &clear, &[]), Err(AuthError::NotLocal));
         assert_eq!(identified(&Security::new(true, false), &clear, &[]), Ok("anonymous admin".to_owned()));
         let security = Security::new(false, true);
@@ -569,7 +574,8 @@ mod tests {
 
     #[test]
     fn a_page_of_another_site_does_nothing_in_the_name_of_who_looks_at_it() {
-        let (security, here) = (Security::new(false, false), peer("127.0.0.1:4", false));
+        let security = Security::new(false, false);
+        let here = peer("127.0.0.1:4", false);
         let is_refused =
             |headers: &[(&str, &str)]| identified(&security, &here, headers) == Err(AuthError::OtherSite);
         // The requests come from a form or script of another site, and under a public name that was pointed
@@ -596,10 +602,13 @@ mod tests {
 
     #[test]
     fn a_link_from_another_site_opens_a_page_and_its_forms_change_nothing() {
-        let (security, here) = (Security::new(false, false), peer("127.0.0.1:4", false));
+        let security = Security::new(false, false);
+        let here = peer("127.0.0.1:4", false);
         let host = ("host", "localhost:8000");
-        let (other, own) = (("sec-fetch-site", "cross-site"), ("sec-fetch-site", "same-origin"));
-        let (link, script) = (("sec-fetch-mode", "navigate"), ("sec-fetch-mode", "no-cors"));
+        let other = ("sec-fetch-site", "cross-site");
+        let own = ("sec-fetch-site", "same-origin");
+        let link = ("sec-fetch-mode", "navigate");
+        let script = ("sec-fetch-mode", "no-cors");
         for (method, headers, may) in [
             (Method::GET, &[host, other, link][..], true),
             (Method::GET, &[host, other, script], false),
@@ -623,7 +632,8 @@ mod tests {
 
     #[test]
     fn a_session_holds_for_pages_until_its_token_is_gone() {
-        let (security, secret) = (Security::new(false, true), ClusterSecret::generate());
+        let security = Security::new(false, true);
+        let secret = ClusterSecret::generate();
         security.trust(std::slice::from_ref(&secret));
         let there = peer("192.0.2.7:4", true);
         let visit = |sealed: &str| {

@@ -113,7 +113,8 @@ mod tests {
 
     #[test]
     fn a_session_is_read_by_every_node_with_the_secret_and_by_no_other() {
-        let (new, old) = (ClusterSecret::generate(), ClusterSecret::generate());
+        let new = ClusterSecret::generate();
+        let old = ClusterSecret::generate();
         let [here, there, elsewhere] = [(); 3].map(|()| Sessions::default());
         here.trust(std::slice::from_ref(&old));
         there.trust(&[new, old]);

@@ -152,7 +152,8 @@ impl RateLimiter {
     }
 
     fn step_at(&self, now: Duration) -> Result<(), Duration> {
-        let (now, every) = (now.as_nanos() as u64, self.every.as_nanos() as u64);
+        let now = now.as_nanos() as u64;
+        let every = self.every.as_nanos() as u64;
         let most = now + Duration::from_secs(1).as_nanos() as u64;
         let step = |used: u64| Some(used.max(now) + every).filter(|next| *next <= most);
         let stepped = self.used_until.fetch_update(Relaxed, Relaxed, step);
@@ -178,7 +179,8 @@ mod tests {
 
     #[test]
     fn whoever_has_the_secret_may_do_everything_until_it_changes() {
-        let (known, secret) = (TokenCache::default(), ClusterSecret::generate());
+        let known = TokenCache::default();
+        let secret = ClusterSecret::generate();
         known.trust(std::slice::from_ref(&secret));
         let token = tokens::of_secret(&secret);
         let (auth, role) = known.identify(&token).unwrap();

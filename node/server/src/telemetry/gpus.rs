@@ -115,7 +115,8 @@ impl Gpus {
         let Some((number, _)) = self.reported.iter().find(|(_, uuid)| *uuid == gpu.uuid) else { return };
         match self.nvml.device_by_index(*number).and_then(|device| device.memory_info()) {
             Ok(memory) => {
-                (gpu.memory_used_bytes, gpu.memory_total_bytes) = (Some(memory.used), Some(memory.total))
+                gpu.memory_used_bytes = Some(memory.used);
+                gpu.memory_total_bytes = Some(memory.total);
             }
             Err(NvmlError::NotSupported) => {}
             Err(error) => gpu.problem = error.to_string(),

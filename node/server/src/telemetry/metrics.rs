@@ -121,7 +121,8 @@ impl Metrics {
         &self,
         is_shown: impl Fn(&[LabelPair]) -> bool,
     ) -> Result<String, prometheus::Error> {
-        let (mut text, mut families) = (String::with_capacity(16 * 1024), self.registry.gather());
+        let mut text = String::with_capacity(16 * 1024);
+        let mut families = self.registry.gather();
         families.retain_mut(|family| {
             family.mut_metric().retain(|series| is_shown(series.get_label()));
             !family.get_metric().is_empty()

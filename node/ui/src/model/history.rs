@@ -81,7 +81,8 @@ impl ModelHistory {
     ) -> Result<u64, Status> {
         let mut newest = 0;
         loop {
-            let (count, left) = (wanted(self), SEARCH_MAX.saturating_sub(began.elapsed()));
+            let count = wanted(self);
+            let left = SEARCH_MAX.saturating_sub(began.elapsed());
             if count == 0 || left.is_zero() {
                 return Ok(newest);
             }

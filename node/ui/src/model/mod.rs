@@ -127,11 +127,14 @@ async fn is_recorded(api: &AdminApi, name: &str) -> bool {
 }
 
 fn show(page: &Model, span: &TimeRange, view: &PageContext) -> Markup {
-    let (model, no_past, no_series) = (&page.model, ModelHistory::default(), SeriesResponse::default());
+    let model = &page.model;
+    let no_past = ModelHistory::default();
+    let no_series = SeriesResponse::default();
     let past = page.past.as_deref().unwrap_or(&no_past);
     let series = page.series.as_ref().unwrap_or(&no_series);
     let versions = versions::of(model, past, series, &page.limits);
-    let (name, now) = (&model.name, page.leaders_time.unwrap_or(view.now));
+    let name = &model.name;
+    let now = page.leaders_time.unwrap_or(view.now);
     let failing = versions::failing(&versions, series, &page.traffic, &page.limits);
     let epoch = model.route.as_ref().map(|route| route.epoch);
     let present: Vec<VersionTraffic> =

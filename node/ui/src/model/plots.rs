@@ -68,7 +68,8 @@ impl AlertLimit {
         if !is_meant {
             return None;
         }
-        let (value, signal) = (condition.limit()?, condition.signal.name());
+        let value = condition.limit()?;
+        let signal = condition.signal.name();
         Some(Self { signal, value, words: format!("alert {}", condition.describe_limit()?) })
     }
 }
@@ -146,7 +147,8 @@ pub(super) fn show(
     present: &[VersionTraffic],
     view: &PageContext,
 ) -> Markup {
-    let (shown, changes) = (shown(series, model), changes(past, model, series));
+    let shown = shown(series, model);
+    let changes = changes(past, model, series);
     let changed = changed_within_last_step(past, series);
     let legend = |drawn: &Drawn| -> Vec<String> {
         let text = |line: &Shown<'_>| match changed {
@@ -354,10 +356,8 @@ mod tests {
             wrong_input: 10,
             ..Default::default()
         };
-        let (past, view) = (
-            ModelHistory { changes, ..ModelHistory::default() },
-            PageContext::of_test("/ui/models/eta", Role::Viewer),
-        );
+        let past = ModelHistory { changes, ..ModelHistory::default() };
+        let view = PageContext::of_test("/ui/models/eta", Role::Viewer);
         let shown = show(&series(), &[], &past, &model, &[counted], &view).into_string();
         for part in
             ["now v3 gets 100%, v4 gets 0%", "now v3 2.0%, v4 –", "path class=\"c0\"", "path class=\"c1\""]

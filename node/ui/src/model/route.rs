@@ -104,7 +104,8 @@ pub(super) fn back(
     };
     let is_of_them = |version: &&Version| before.iter().any(|one| one.version == version.label);
     let versions: Vec<&Version> = model.versions.iter().filter(is_of_them).collect();
-    let (who, name) = (who(&before), &model.name);
+    let who = who(&before);
+    let name = &model.name;
     let fields = before.iter().map(|one| {
         let share = encoded(&weight(one.weight_ppm));
         format!("{WEIGHT}{}={share}", encoded(&one.version))
@@ -290,7 +291,8 @@ pub(crate) async fn set(
     Query(mut fields): Query<Vec<(String, String)>>,
     Form(sent): Form<Vec<(String, String)>>,
 ) -> Result<Response, PageError> {
-    let (PageRequest { api, view }, is_rollback) = (&visit, !fields.is_empty());
+    let PageRequest { api, view } = &visit;
+    let is_rollback = !fields.is_empty();
     fields.extend(sent);
     let written = async { api.set_route(question(&name, &fields)?).await };
     match written.await {
@@ -410,7 +412,8 @@ mod tests {
             ],
             ..Finding::default()
         };
-        let (of_target, of_live) = ([about("v4")], [about("v5")]);
+        let of_target = [about("v4")];
+        let of_live = [about("v5")];
         let said = offered(&model, &of_target);
         assert!(said.contains("Alert errors is firing for v4.") && !said.contains("main"), "{said}");
         let said = offered(&model, &of_live);

@@ -40,7 +40,8 @@ pub(super) async fn gather(api: &AdminApi, model: &Model, view: &PageContext) ->
     let request = ModelSampleRequest { model: model.name.clone(), ordinal: schema.ordinal.get() };
     let sample = tokio::time::timeout(TIMEOUT, api.model_sample(request)).await;
     let sample = sample.ok().and_then(Result::ok).unwrap_or_default();
-    let (has_placeholders, example) = (sample.has_placeholders, Example::of_response(&schema, sample));
+    let has_placeholders = sample.has_placeholders;
+    let example = Example::of_response(&schema, sample);
     let sample = example.sample();
     let tensor = |field: &RequestField| match tensor(field) {
         input if example.is_binary(field) => Tensor { datatype: FILE.to_owned(), ..input },
@@ -113,7 +114,8 @@ mod tests {
             ("FP32", vec![-1, -1, -1], vec![1, 2, 2], floats(&[1.0, 2.0, 3.0, 4.0])),
         ];
         for (datatype, declared, shape, contents) in cases {
-            let (name, datatype) = ("x".to_owned(), datatype.to_owned());
+            let name = "x".to_owned();
+            let datatype = datatype.to_owned();
             let tensors = [Tensor { name: name.clone(), datatype: datatype.clone(), shape: declared }];
             let sample = [Input { name, datatype, shape, contents: contents.into() }];
             let (sent, _) = request(&tensors, &fields(&tensors, &sample)).unwrap();

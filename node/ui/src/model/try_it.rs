@@ -101,7 +101,8 @@ pub(super) fn type_in_words(tensor: &Tensor) -> &str {
 }
 
 fn example(tensor: &Tensor) -> String {
-    let (count, is_text) = (elements(tensor) as usize, tensor.datatype == "BYTES");
+    let count = elements(tensor) as usize;
+    let is_text = tensor.datatype == "BYTES";
     let one = match tensor.datatype.as_str() {
         "BYTES" => "text",
         "BOOL" => "false",
@@ -170,8 +171,9 @@ fn by_hand(model: &str) -> String {
 }
 
 fn input(tensor: &Tensor, fields: &Fields) -> Markup {
-    let (name, sent, is_single) =
-        (format!("{INPUT}{}", tensor.name), sent(fields, tensor), elements(tensor) == 1);
+    let name = format!("{INPUT}{}", tensor.name);
+    let sent = sent(fields, tensor);
+    let is_single = elements(tensor) == 1;
     let mode = match tensor.datatype.as_str() {
         "BYTES" | "BOOL" => None,
         _ if is_float(tensor) => Some("decimal"),
@@ -201,7 +203,8 @@ fn input(tensor: &Tensor, fields: &Fields) -> Markup {
 /// Converts the text that was typed for an input to a list in JSON. `None` if it is empty: the model may not
 /// need the input.
 fn typed(tensor: &Tensor, sent: Option<&str>) -> Result<Option<String>, String> {
-    let (text, is_single) = (sent.unwrap_or_default().trim(), elements(tensor) == 1);
+    let text = sent.unwrap_or_default().trim();
+    let is_single = elements(tensor) == 1;
     let list = match tensor.datatype.as_str() {
         "BYTES" if is_single => json!([sent.unwrap_or_default()]).to_string(),
         "BOOL" if is_single => json!([sent.is_some()]).to_string(),
@@ -238,7 +241,8 @@ pub(super) fn shape(tensor: &Tensor, count: usize) -> Vec<i64> {
 
 /// The request, and the same as JSON for the command line.
 pub(super) fn request(inputs: &[Tensor], fields: &Fields) -> Result<(ModelInferRequest, String), String> {
-    let (mut request, mut parts) = (ModelInferRequest::default(), Vec::with_capacity(inputs.len()));
+    let mut request = ModelInferRequest::default();
+    let mut parts = Vec::with_capacity(inputs.len());
     for tensor in inputs.iter().filter(|input| input.datatype != FILE) {
         let Tensor { name, datatype, .. } = tensor;
         let wrong = |why: String| format!("{name}: {why}");
@@ -257,7 +261,8 @@ pub(super) fn request(inputs: &[Tensor], fields: &Fields) -> Result<(ModelInferR
             return Err(wrong(NULL_REFUSED.to_owned()));
         }
         let written = written.map(|shape| format!(r#""shape":{shape:?},"#)).unwrap_or_default();
-        let (named, kind) = (json!(name), json!(datatype));
+        let named = json!(name);
+        let kind = json!(datatype);
         parts.push(format!(r#"{{"name":{named},"datatype":{kind},{written}"data":{data}}}"#));
         request.push_raw(name, datatype, shape, contents.raw);
     }
@@ -271,7 +276,8 @@ async fn read_form(
 ) -> Result<(Vec<(String, String)>, Vec<FormPart>), Status> {
     let Some(Upload::Form(content_type)) = Upload::of(headers, &body) else {
         let mut request = Request::new(Body::from(body));
-        (*request.method_mut(), *request.headers_mut()) = (Method::POST, headers.clone());
+        *request.method_mut() = Method::POST;
+        *request.headers_mut() = headers.clone();
         let fields = Form::from_request(request, &()).await;
         return Ok((fields.map_err(|error| Status::invalid_argument(error.body_text()))?.0, Vec::new()));
     };
@@ -415,10 +421,13 @@ pub(crate) async fn submit(
             let shown = if files.is_empty() { by_command(&name, &body) } else { by_hand(&name) };
             let mut answers = Vec::new();
             for version in asked(&model, &fields) {
-                let (model_name, model_version, began) = (name.clone(), version.clone(), Instant::now());
+                let model_name = name.clone();
+                let model_version = version.clone();
+                let began = Instant::now();
                 let request = ModelInferRequest { model_name, model_version, ..request.clone() };
                 let answer = servers::try_out(&node, extensions.clone(), request).await;
-                let (took, answer) = (began.elapsed(), answer.map_err(|status| status.message().to_owned()));
+                let took = began.elapsed();
+                let answer = answer.map_err(|status| status.message().to_owned());
                 answers.push(TrialResponse { version, took, said: answer.and_then(|answer| said(&answer)) });
             }
             html! {

@@ -200,7 +200,8 @@ pub(super) fn failing<'a>(
 
 /// Share of the requests that failed within the series. `None` if there were none.
 fn failed(series: &SeriesResponse, version: &str) -> Option<f64> {
-    let (rates, ratios) = (values(series, RATE, version), values(series, ERRORS, version));
+    let rates = values(series, RATE, version);
+    let ratios = values(series, ERRORS, version);
     let known = rates.iter().zip(ratios).filter(|(rate, ratio)| rate.is_finite() && ratio.is_finite());
     let (all, failed) =
         known.fold((0.0, 0.0), |(all, failed), (rate, ratio)| (all + rate, failed + rate * ratio));
@@ -250,7 +251,8 @@ mod tests {
         let past = ModelHistory { pushes: [(5, push.clone())].into(), ..ModelHistory::default() };
         let series = SeriesResponse { lines, ..SeriesResponse::default() };
         let versions = of(&model, &past, &series, &[]);
-        let (v4, v5) = (&versions[1], &versions[0]);
+        let v4 = &versions[1];
+        let v5 = &versions[0];
         assert_eq!(
             (v5.failed, v5.fails, v5.p99_micros, v5.p50_micros),
             (Some(0.03), true, Some(9_800.0), None)

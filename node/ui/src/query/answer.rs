@@ -57,7 +57,8 @@ impl<'de> Deserialize<'de> for Row {
 pub(super) async fn read(
     mut parts: impl Stream<Item = Result<QueryResponse, Status>> + Unpin,
 ) -> Result<QueryResult, Status> {
-    let (mut answer, mut json) = (QueryResult::default(), Vec::new());
+    let mut answer = QueryResult::default();
+    let mut json = Vec::new();
     while json.len() < BYTES_MAX
         && let Some(QueryResponse { part }) = parts.try_next().await?
     {

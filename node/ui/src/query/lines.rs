@@ -37,7 +37,8 @@ impl Steps {
     /// `None` if the times are no steps, as in a list of requests.
     fn of(times: &[i64]) -> Option<Self> {
         let times: BTreeSet<i64> = times.iter().copied().collect();
-        let (from, last) = (*times.first()?, *times.last()?);
+        let from = *times.first()?;
+        let last = *times.last()?;
         let step = times.iter().zip(times.iter().skip(1)).map(|(one, next)| next - one).min()?;
         let count = (last - from) / step + 1;
         let is_even = times.iter().all(|time| (time - from) % step == 0);

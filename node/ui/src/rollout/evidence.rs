@@ -190,8 +190,10 @@ pub(super) fn plot(
     happened: &[RolloutHappening],
     view: &PageContext,
 ) -> Option<Markup> {
-    let (first, last) = (points.first()?, points.last()?);
-    let (from, until) = (moment(first.unix_us)?, moment(last.unix_us)?);
+    let first = points.first()?;
+    let last = points.last()?;
+    let from = moment(first.unix_us)?;
+    let until = moment(last.unix_us)?;
     let steps = points.len().min(VALUES_MAX) - 1;
     let step = until.duration_since(from).checked_div(i32::try_from(steps).ok()?);
     let step = step.filter(SignedDuration::is_positive)?;
@@ -243,7 +245,8 @@ fn clipped(points: &[GatePoint]) -> Vec<(f64, f64)> {
     let needed = points.iter().map(|point| point.value).chain([last.limit, lower, upper]);
     let (low, high) = needed.fold((f64::MAX, f64::MIN), |(low, high), one| (low.min(one), high.max(one)));
     let more = (high - low) / 4.0;
-    let (low, high) = (low - more, high + more);
+    let low = low - more;
+    let high = high + more;
     points.iter().map(bounds).map(|(lower, upper)| (lower.max(low), upper.min(high))).collect()
 }
 
@@ -252,7 +255,8 @@ mod tests {
     use super::*;
 
     fn point(unix_us: u64, value: f64, lower: f64, upper: f64) -> GatePoint {
-        let (lower, upper) = (Some(lower), Some(upper));
+        let lower = Some(lower);
+        let upper = Some(upper);
         GatePoint { unix_us, value, lower, upper, limit: 1.0, ..GatePoint::default() }
     }
 

@@ -23,7 +23,8 @@ const SHOWN_MAX: usize = 50;
 pub(crate) type RolloutHistoryCache = BoundedCache<u64, Arc<Vec<RolloutHappening>>, 100>;
 
 pub(super) async fn gather(api: &AdminApi, rollout: &Rollout) -> Result<Arc<Vec<RolloutHappening>>, Status> {
-    let (kept, revision) = (&api.leader.rollout_histories, rollout.revision);
+    let kept = &api.leader.rollout_histories;
+    let revision = rollout.revision;
     if let Some(known) = kept.get(&revision) {
         return Ok(known);
     }

@@ -16,7 +16,8 @@ const SHOWN_MAX: usize = 6;
 
 /// Nothing for rollouts with a single stage: what it waits for says more.
 pub(super) fn show(rollout: &Rollout, happened: &[RolloutHappening], view: &PageContext) -> Markup {
-    let (count, present) = (rollout.stages.len(), rollout.stage as usize);
+    let count = rollout.stages.len();
+    let present = rollout.stage as usize;
     let shown = window(count, present);
     html! {
         @if count > 1 {

@@ -34,7 +34,8 @@ struct Offer {
 
 impl Offer {
     fn show(&self, rollout: &Rollout, view: &PageContext) -> Markup {
-        let (name, verb) = (&rollout.name, self.verb);
+        let name = &rollout.name;
+        let verb = self.verb;
         let action = PageAction {
             id: verb.to_owned(),
             call: self.call,
@@ -120,7 +121,8 @@ fn offers(rollout: &Rollout) -> Vec<Offer> {
 
 /// Nothing for experiments, where each arm can win, and for a stage that was approved.
 fn promotion(rollout: &Rollout) -> Option<Offer> {
-    let (candidate, stable) = (candidate(rollout), stable(rollout));
+    let candidate = candidate(rollout);
+    let stable = stable(rollout);
     if candidate.is_empty() {
         return None;
     }
@@ -164,7 +166,8 @@ pub(super) fn winner(rollout: &Rollout, arm: &RolloutVersion, view: &PageContext
     if !is_open || !view.may("PromoteRollout") {
         return None;
     }
-    let (name, version) = (&rollout.name, &arm.version);
+    let name = &rollout.name;
+    let version = &arm.version;
     let action = PageAction {
         id: format!("promote-{version}"),
         call: "PromoteRollout",

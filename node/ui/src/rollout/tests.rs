@@ -217,10 +217,8 @@ fn a_shadow_shows_its_copies_and_no_steps() {
 
 #[test]
 fn each_arm_of_an_experiment_can_win() {
-    let (test, bandit) = (
-        AbTestStrategy { arms: arms(), ..AbTestStrategy::default() },
-        BanditStrategy { arms: arms(), ..BanditStrategy::default() },
-    );
+    let test = AbTestStrategy { arms: arms(), ..AbTestStrategy::default() };
+    let bandit = BanditStrategy { arms: arms(), ..BanditStrategy::default() };
     for (strategy, kind) in
         [(Strategy::AbTest(test), "An A/B test of "), (Strategy::Bandit(bandit), "A bandit of ")]
     {

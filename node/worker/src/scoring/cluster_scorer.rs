@@ -99,15 +99,18 @@ impl ClusterScorer {
             AdminClient::new(connection.clone()).request_schema(request.clone()).await
         });
         let (metadata, schema) = tokio::join!(self.metadata(&self.version), schema);
-        let (listed, schema) = (metadata?.inputs, schema.map_err(ClientError::from)?);
+        let listed = metadata?.inputs;
+        let schema = schema.map_err(ClientError::from)?;
         let schema = RequestSchema::from_wire(schema);
-        let (tensors, known) = (tensor_inputs(listed, &schema), &self.schema);
+        let tensors = tensor_inputs(listed, &schema);
+        let known = &self.schema;
         let has_changed = (&schema.fields, &schema.matrices, &schema.main, &tensors)
             != (&known.fields, &known.matrices, &known.main, &self.tensors);
         if has_changed {
             self.confirmed.clear();
         }
-        (self.schema, self.tensors) = (schema, tensors);
+        self.schema = schema;
+        self.tensors = tensors;
         Ok(has_changed)
     }
 
@@ -174,7 +177,8 @@ impl ClusterScorer {
     pub(super) fn count_group(&mut self) -> impl Future<Output = Result<(), String>> + Send + use<> {
         let request = CountRequest { group: std::mem::take(&mut self.group) };
         let count = |connection: &Channel| {
-            let (client, request) = (FeedbackClient::new(connection.clone()), request.clone());
+            let client = FeedbackClient::new(connection.clone());
+            let request = request.clone();
             async move { when_admitted(|| async { client.clone().count(request.clone()).await }).await }
         };
         let counts = futures::future::try_join_all(Vec::from_iter(self.connections.iter().map(count)));

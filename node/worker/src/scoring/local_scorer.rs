@@ -80,7 +80,8 @@ impl LocalScorer {
 
     /// Lets the model take the rows of `other`, if one takes a matrix and the other its named columns.
     pub fn in_form_of(mut self, other: &Self) -> Self {
-        let (left, right) = (self.signature(), other.signature());
+        let left = self.signature();
+        let right = other.signature();
         let Some(matrix) = left.matrix.as_ref().or(right.matrix.as_ref()) else { return self };
         let has_matrix = |model: &Self| model.inputs.iter().any(|input| matrix.is(&input.name, &input.shape));
         let has_columns = |model: &Self| model.inputs.iter().any(|input| matrix.has_column(&input.name));
@@ -117,7 +118,8 @@ impl LocalScorer {
         if !self.model.input_rules().takes_parameters() {
             return self;
         }
-        let (scorer, declared) = (Arc::clone(&self), self.model.input_rules().parameters.clone());
+        let scorer = Arc::clone(&self);
+        let declared = self.model.input_rules().parameters.clone();
         let run = move |inputs: Vec<Tensor>, logged: serde_json::Map<String, serde_json::Value>| {
             let rules = scorer.model.input_rules();
             let taken = logged
@@ -132,7 +134,8 @@ impl LocalScorer {
 
     /// Refuses a replay if one of the names that `capture` drops or hashes may be a parameter of the model.
     pub fn require_logged_parameters(&self, hidden: &[String]) -> Result<(), String> {
-        let (rules, signature) = (self.model.input_rules(), self.signature());
+        let rules = self.model.input_rules();
+        let signature = self.signature();
         let hidden_names = NameSet::new(hidden);
         let mut found = rules.parameters.iter().find(|name| hidden_names.has(name));
         if found.is_none() && rules.takes_any_parameter {

@@ -76,12 +76,14 @@ impl<'a> MessageReader<'a> {
         message: &[u8],
         place: Option<usize>,
     ) -> Result<Option<(ModelInferRequest, KeptFields)>, String> {
-        let (mut names, mut values) = (Vec::with_capacity(32), Vec::with_capacity(32));
+        let mut names = Vec::with_capacity(32);
+        let mut values = Vec::with_capacity(32);
         for (name, value) in messages::object(message)?.entries() {
             names.push(name);
             values.push(value);
         }
-        let (schema, mut spare) = (self.schema, None);
+        let schema = self.schema;
+        let mut spare = None;
         let new = || KnownNames::of(&Vec::from_iter(names.iter().map(AsRef::as_ref)), schema, self.options);
         let at = self.known.iter().position(|known| known.names == names).unwrap_or(self.known.len());
         if at == self.known.len() && at < LAYOUTS_MAX {
@@ -131,7 +133,8 @@ impl KnownNames {
         let column = |at: usize| {
             let feed = &layout.feeds[at];
             let (element, shape) = feed.input_type(schema).or_else(|| Some((own_type(at)?, &[-1][..])))?;
-            let (name, axes) = (feed.name(schema).to_owned(), row_axes(shape).to_vec());
+            let name = feed.name(schema).to_owned();
+            let axes = row_axes(shape).to_vec();
             let has_rows = axes.len() < shape.len() && element_count(&axes).is_some_and(|count| count > 0);
             has_rows.then_some(Column { name, element, axes, raw: Vec::new(), ends: Vec::new() })
         };
@@ -203,7 +206,8 @@ impl MessageTable {
     }
 
     fn kept_values(&self, row: usize) -> impl Iterator<Item = &str> {
-        let ((text, ends), count) = (&self.kept, self.kept_names.len());
+        let (text, ends) = &self.kept;
+        let count = self.kept_names.len();
         (row * count..(row + 1) * count).map(|at| &text[span(ends, at)])
     }
 }
@@ -316,7 +320,8 @@ mod tests {
         ];
         let mut wire = schema(&inputs, None).to_wire();
         let mut passed = wire.fields[7].clone();
-        (passed.kept, passed.tensor.as_mut().unwrap().name) = (true, "customer_id".to_owned());
+        passed.kept = true;
+        passed.tensor.as_mut().unwrap().name = "customer_id".to_owned();
         passed.tensor.as_mut().unwrap().datatype.clear();
         wire.fields.push(passed);
         let schema = RequestSchema::from_wire(wire);
@@ -438,8 +443,8 @@ mod tests {
     fn every_number_is_the_nearest_float() {
         let mut random = Messages(2);
         for _ in 0..50_000 {
-            let (whole, end) =
-                (random.digits(17).parse::<u64>().unwrap(), random.one_of(&["", "", "e-7", "E+2"]));
+            let whole = random.digits(17).parse::<u64>().unwrap();
+            let end = random.one_of(&["", "", "e-7", "E+2"]);
             let text = format!("{}{whole}.{}{end}", random.one_of(&["", "-"]), random.digits(18));
             let mut raw = Vec::new();
             assert_eq!(

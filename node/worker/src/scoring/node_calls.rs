@@ -143,17 +143,23 @@ pub(super) async fn answer_requests(
     connection: &Channel,
     requests: &[ModelInferRequest],
 ) -> Result<Vec<MessageResult>, CallError> {
-    let (mut answers, mut first) = (vec![None; requests.len()], 0);
+    let mut answers = vec![None; requests.len()];
+    let mut first = 0;
     for count in calls(requests.iter().map(Message::encoded_len), REQUESTS_BYTES) {
-        let (requests, answers) = (&requests[first..][..count], &mut answers[first..][..count]);
+        let requests = &requests[first..][..count];
+        let answers = &mut answers[first..][..count];
         first += count;
         until_answered(count, Retries::new(), async |open: &[usize]| {
             let attempts = infer(connection, open.iter().map(|at| requests[*at].clone()).collect()).await?;
-            let (mut left, mut why) = (Vec::new(), String::new());
+            let mut left = Vec::new();
+            let mut why = String::new();
             for (at, attempt) in open.iter().zip(attempts) {
                 match attempt {
                     Ok(answer) => answers[*at] = Some(answer),
-                    Err(refusal) => (_, why) = (left.push(*at), refusal),
+                    Err(refusal) => {
+                        _ = left.push(*at);
+                        why = refusal;
+                    }
                 }
             }
             Ok((left, why))
@@ -178,7 +184,8 @@ async fn infer(
             },
         ]);
     }
-    let (count, mut attempts) = (requests.len(), Vec::with_capacity(requests.len()));
+    let count = requests.len();
+    let mut attempts = Vec::with_capacity(requests.len());
     let called = async {
         let mut responses = client(connection).infer_all(InferAllRequest { requests }).await?.into_inner();
         while let Some(ready) = responses.message().await? {
@@ -222,8 +229,8 @@ pub(super) async fn answer_rows(
         };
         let call = InferRowsRequest { request, keys: open.iter().map(|at| keys[*at].clone()).collect() };
         // A node leaves out the rows beyond the rate limit of a token.
-        let (mut left, mut why) =
-            (Vec::from_iter(open.iter().copied().map(Some)), "the rate limit is reached".to_owned());
+        let mut left = Vec::from_iter(open.iter().copied().map(Some));
+        let mut why = "the rate limit is reached".to_owned();
         let mut has_answers = false;
         let called = async {
             let mut responses = client(connection).infer_rows(call).await?.into_inner();
@@ -293,7 +300,8 @@ pub(super) fn room_for_rows(one: &ModelInferRequest) -> usize {
 
 /// Divides consecutive messages of these sizes among calls. Returns the number in each. One that exceeds `room` is alone.
 pub(super) fn calls(sizes: impl Iterator<Item = usize>, room: usize) -> Vec<usize> {
-    let (mut calls, mut bytes_left) = (Vec::new(), 0);
+    let mut calls = Vec::new();
+    let mut bytes_left = 0;
     for size in sizes.map(|size| size + FIELD_BYTES) {
         match calls.last_mut() {
             Some(count) if *count < CALL_REQUESTS_MAX && size <= bytes_left => {
@@ -328,7 +336,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_refused_messages_are_sent_again_and_patience_lasts_while_some_are_answered() {
-        let (mut sent, impatient) = (Vec::new(), || Retries { patience: Duration::ZERO, ..Retries::new() });
+        let mut sent = Vec::new();
+        let impatient = || Retries { patience: Duration::ZERO, ..Retries::new() };
         let answered = until_answered(3, impatient(), async |open: &[usize]| {
             sent.push(open.to_vec());
             Ok((open[1..].to_vec(), "busy".to_owned()))
@@ -346,7 +355,8 @@ mod tests {
         let lost = Status::from_error(Box::new(std::io::Error::other("reset")));
         let is_broken =
             |status, has_answers, is_of_one| attempt_of_call(status, has_answers, is_of_one).is_err();
-        let (internal, busy) = (Status::internal("it failed"), Status::resource_exhausted("busy"));
+        let internal = Status::internal("it failed");
+        let busy = Status::resource_exhausted("busy");
         assert!(
             is_broken(&lost, false, true)
                 && is_broken(&internal, false, false)

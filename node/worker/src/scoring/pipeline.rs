@@ -34,13 +34,15 @@ impl Pipeline {
         looked_up: &LookedUpColumns,
         quarantine: &Arc<Quarantine>,
     ) -> Result<RowScorer, RowsError> {
-        let (columns, inputs) = (source.columns(), self.model.inputs());
+        let columns = source.columns();
+        let inputs = self.model.inputs();
         let names = columns.iter().map(|column| column.name());
         if let Some(advice) = looked_up::advice(looked_up, names, inputs, &self.options) {
             return Err(RowsError::Refused(advice));
         }
         let mapping = plan::plan(&columns, inputs, &self.options)?;
-        let (model, quarantine) = (Arc::clone(&self.model), Arc::clone(quarantine));
+        let model = Arc::clone(&self.model);
+        let quarantine = Arc::clone(quarantine);
         Ok(RowScorer { model, mapping, quarantine, watch: None, log: None })
     }
 }

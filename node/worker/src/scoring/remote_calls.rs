@@ -67,7 +67,8 @@ impl ThroughNode {
             expected,
             outputs,
         };
-        let (began, mut backoff) = (Instant::now(), Backoff::new(PAUSES[0], PAUSES[1]));
+        let began = Instant::now();
+        let mut backoff = Backoff::new(PAUSES[0], PAUSES[1]);
         loop {
             match client.call_remote(request.clone()).await {
                 Err(status)

@@ -21,13 +21,16 @@ pub async fn run(
     on_hang: fn() -> !,
 ) -> Result<(), RowsError> {
     let run = move || {
-        let (mut before, mut at) = (0, Instant::now());
+        let mut before = 0;
+        let mut at = Instant::now();
         let mut report = |status: &StreamStatus| {
             let seconds = at.elapsed().as_secs_f64().max(0.001);
             let per_second = ((status.messages - before) as f64 / seconds) as u64;
-            (before, at) = (status.messages, Instant::now());
+            before = status.messages;
+            at = Instant::now();
             let StreamStatus { messages, dead, lag, latency_ms, ref partitions, ref why, .. } = *status;
-            let (partitions, why) = (partitions.clone(), why.clone());
+            let partitions = partitions.clone();
+            let why = why.clone();
             report(StreamReport { messages, dead, per_second, lag, latency_ms, partitions, why }, status);
         };
         let parts = RowParts { part: scorer.row_path.clone(), keep: scorer.options.keep.clone() };

@@ -119,7 +119,8 @@ fn joined(rows: &[Row]) -> ModelInferResponse {
 }
 
 fn as_outputs(response: ModelInferResponse) -> Outgoing {
-    let (version, headers) = (response.model_version.clone(), headers(&response));
+    let version = response.model_version.clone();
+    let headers = headers(&response);
     match table_request::outputs(response) {
         Ok(tensors) => {
             Outgoing::Outputs(RowOutputs { version, tensors, rows: 1, ranks: Arc::default(), headers })

@@ -142,7 +142,8 @@ impl MessageScorer for StreamScorer {
 
     fn before_commit(&mut self) -> BeforeCommit {
         let ModelLocation::Cluster(cluster) = &mut self.model else { return Box::new(|| Ok(())) };
-        let (runtime, count) = (self.runtime.clone(), cluster.count_group());
+        let runtime = self.runtime.clone();
+        let count = cluster.count_group();
         Box::new(move || runtime.block_on(count))
     }
 }
@@ -214,7 +215,8 @@ impl StreamScorer {
 
     fn score_part(&self, part: usize, incoming: &[Incoming<'_>]) -> Result<Vec<Outgoing>, CallError> {
         let mut results = Vec::from_iter(incoming.iter().map(|_| None));
-        let (mut reader, mut singles) = (MessageReader::new(self.model.schema(), &self.options), Vec::new());
+        let mut reader = MessageReader::new(self.model.schema(), &self.options);
+        let mut singles = Vec::new();
         for (place, message) in incoming.iter().enumerate() {
             match self.read(&mut reader, place, message) {
                 Ok(single) => singles.extend(single.map(|(request, form)| Single { place, request, form })),
@@ -235,7 +237,9 @@ impl StreamScorer {
             }));
         }
         singles.sort_by_key(|single| single.place);
-        let (mut places, mut requests, mut forms) = (Vec::new(), Vec::new(), Vec::new());
+        let mut places = Vec::new();
+        let mut requests = Vec::new();
+        let mut forms = Vec::new();
         for Single { place, mut request, form } in singles {
             self.address(&mut request, incoming[place].key);
             places.push(place);
@@ -298,8 +302,10 @@ impl StreamScorer {
         let key = |place: &usize| incoming[*place].key.map_or_else(|| default_key.to_owned(), routing_key);
         let keys = Vec::from_iter(table.places.iter().map(key));
         // A table marks a missing string with more bytes than its position takes.
-        let (size, room) = (|row: usize| table.bytes(row) + keys[row].len(), room_for_rows(&request(0..1)));
-        let (mut too_large, mut end) = (Vec::new(), 0);
+        let size = |row: usize| table.bytes(row) + keys[row].len();
+        let room = room_for_rows(&request(0..1));
+        let mut too_large = Vec::new();
+        let mut end = 0;
         for count in calls((0..keys.len()).map(size), room) {
             let first = end;
             end += count;

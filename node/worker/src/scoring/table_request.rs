@@ -108,7 +108,8 @@ fn mark_unusual_values<'a>(
         let Some(sent) = Element::from_name(&input.datatype).filter(|sent| sent.is_float()) else { continue };
         let numbers = Elements::of(sent, raw);
         let first = |is_it: fn(f64) -> bool| numbers.iter().position(|it| float(sent, it).is_some_and(is_it));
-        let (gap, fraction) = (first(f64::is_nan), || first(|number| number.fract().abs() > 0.0));
+        let gap = first(f64::is_nan);
+        let fraction = || first(|number| number.fract().abs() > 0.0);
         if gap.is_none() && sent != Element::Fp64 {
             continue;
         }

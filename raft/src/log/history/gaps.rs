@@ -184,8 +184,10 @@ mod tests {
     proptest! {
         #[test]
         fn gaps_behave_like_sets_of_indexes(ours in any_gaps(), theirs in any_gaps()) {
-            let (our_points, their_points) = (points(&ours), points(&theirs));
-            let (ours, theirs) = (Gaps::from_iter(ours), Gaps::from_iter(theirs));
+            let our_points = points(&ours);
+            let their_points = points(&theirs);
+            let ours = Gaps::from_iter(ours);
+            let theirs = Gaps::from_iter(theirs);
             prop_assert_eq!(&points(ours.iter()), &our_points);
             let (shared, rest): (Points, Points) =
                 our_points.iter().map(|(at, is_lost)| (*at, *is_lost)).partition(|(at, _)| their_points.contains_key(at));

@@ -41,7 +41,8 @@ pub(super) struct SegmentLane {
 
 impl SegmentLane {
     pub(super) fn open(dir: &Path, class: EventClass) -> io::Result<Self> {
-        let (mut sealed, mut open) = (Vec::new(), Vec::new());
+        let mut sealed = Vec::new();
+        let mut open = Vec::new();
         let mut names: Vec<String> = Vec::new();
         for entry in fs::read_dir(dir).map_err(|error| with_path(error, dir))? {
             let name = entry.map_err(|error| with_path(error, dir))?.file_name();
@@ -185,7 +186,8 @@ impl SegmentLane {
         now: WallTime,
     ) -> io::Result<Vec<SealedSegment>> {
         let mut total_bytes: u64 = self.sealed.iter().map(|sealed| sealed.size_bytes).sum();
-        let (mut count, mut outcome) = (0, Ok(()));
+        let mut count = 0;
+        let mut outcome = Ok(());
         // The newest sealed segment stays, since it shows where the history ends.
         for oldest in &self.sealed[..self.sealed.len().saturating_sub(1)] {
             let age_micros = now.as_unix_micros().saturating_sub(oldest.last_wall_time.as_unix_micros());

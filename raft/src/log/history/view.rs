@@ -144,7 +144,8 @@ impl HistoryView {
     /// Returns the first events of all classes at these indexes, in order. The page ends before an open gap, or with
     /// the entry that reaches `limit` events or about 8 MiB. The next page begins one index after its last event.
     pub fn read(&self, within: Range<LogIndex>, limit: usize) -> Result<HistoryPage, HistoryError> {
-        let (start, end) = (within.start.get(), within.end.get());
+        let start = within.start.get();
+        let end = within.end.get();
         let gaps = self.gaps.within(&(start..end));
         let gap = gaps.open().iter().min_by_key(|gap| gap.indexes.start).cloned();
         let readable_end = gap.as_ref().map_or(end, |gap| gap.indexes.start);
@@ -211,7 +212,8 @@ impl LaneView {
         limit: usize,
         is_wanted: impl Fn(&HistoryRecord) -> bool,
     ) -> Result<OlderEvents, HistoryError> {
-        let (start, end) = (within.start.get(), within.end.get());
+        let start = within.start.get();
+        let end = within.end.get();
         let gaps = self.gaps.within(&(start..end));
         let after_gap = match gaps.open().iter().next_back() {
             Some(gap) if gap.indexes.end == end => return Err(HistoryError::Incomplete(gap.clone())),
@@ -237,7 +239,9 @@ impl LaneView {
         let mut reader = segment.open()?;
         // The newest entries so far, each with its wanted events and their encoded size.
         let mut entries: VecDeque<(Vec<HistoryRecord>, usize)> = VecDeque::new();
-        let (mut events, mut bytes, mut is_cut) = (0, 0, false);
+        let mut events = 0;
+        let mut bytes = 0;
+        let mut is_cut = false;
         while let Some(id) = reader.next()?.filter(|id| id.index < within.end) {
             if id.index < within.start {
                 continue;
@@ -254,10 +258,13 @@ impl LaneView {
                 }
                 None => entries.push_back((vec![record], size)),
             }
-            (events, bytes) = (events + 1, bytes + size);
+            events += 1;
+            bytes += size;
             while entries.len() > 1 && (events - entries[0].0.len() >= limit || bytes > PAGE_BYTES) {
                 let (oldest, oldest_bytes) = entries.pop_front().unwrap_or_default();
-                (events, bytes, is_cut) = (events - oldest.len(), bytes - oldest_bytes, true);
+                events -= oldest.len();
+                bytes -= oldest_bytes;
+                is_cut = true;
             }
         }
         let next = match entries.front() {
@@ -320,7 +327,8 @@ impl LaneCursor {
         let (Some(reader), Some(id)) = (&self.reader, self.id) else {
             return Err(io::Error::other("history reader was asked beyond its end"));
         };
-        let (record, bytes) = (record(reader)?, reader.frame_bytes.len());
+        let record = record(reader)?;
+        let bytes = reader.frame_bytes.len();
         self.advance(EventId { index: id.index, position: id.position + 1 })?;
         Ok((record, bytes))
     }

@@ -183,7 +183,8 @@ fn read_log(reader: &dyn DiskReader, cached_bytes_max: usize) -> io::Result<Foun
         Ok(true)
     })?;
     if let Some(chunk) = chunks.first() {
-        let (have, of) = (chunks.len(), chunk.chunk_count);
+        let have = chunks.len();
+        let of = chunk.chunk_count;
         return Err(io::Error::other(format!("entry {} has {have} of {of} chunks", chunk.log_id)));
     }
     found.leftovers.append(&mut headless);

@@ -85,7 +85,8 @@ impl BootstrapConfig {
     /// in common.
     pub fn check(&self) -> Result<(), String> {
         let Some(expect) = self.expect else { return Ok(()) };
-        let (seeds, needed) = (self.seeds.len(), expect as usize);
+        let seeds = self.seeds.len();
+        let needed = expect as usize;
         if needed == 0 {
             return Err("--bootstrap-expect must be at least 1".to_owned());
         }

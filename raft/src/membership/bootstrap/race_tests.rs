@@ -210,7 +210,8 @@ async fn five_nodes_of_which_three_are_enough_come_to_one_cluster_despite_kills(
 #[tokio::test]
 async fn a_node_with_other_settings_is_refused_with_the_reason() {
     let doors = Arc::new(Doors::default());
-    let (first, second) = (bind("127.0.0.1:0").await, bind("127.0.0.1:0").await);
+    let first = bind("127.0.0.1:0").await;
+    let second = bind("127.0.0.1:0").await;
     let addresses = [first.local_addr().unwrap().to_string(), second.local_addr().unwrap().to_string()];
     let settings = |node: usize, expect| BootstrapConfig {
         seeds: addresses.to_vec(),

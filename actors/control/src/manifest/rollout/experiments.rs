@@ -211,12 +211,14 @@ impl Arms {
 }
 
 fn weighted_arm((version, weight): (String, Portion)) -> Parsed<Arm<VersionChoice>> {
-    let (name, of) = (at(&version, parse(&version))?, at(&version, parse(&version))?);
+    let name = at(&version, parse(&version))?;
+    let of = at(&version, parse(&version))?;
     Ok(Arm { name, version: Some(of), weight: weight.0 })
 }
 
 fn listed_arms(forms: Vec<ListedArm>) -> Parsed<Vec<Arm<VersionChoice>>> {
-    let (count, unweighted) = (forms.len(), forms.iter().filter(|arm| arm.weight.is_none()).count());
+    let count = forms.len();
+    let unweighted = forms.iter().filter(|arm| arm.weight.is_none()).count();
     let mut arms = each(Some(forms), listed_arm)?;
     if unweighted > 0 && unweighted < count {
         let problem = format!(

@@ -79,7 +79,8 @@ fn a_fence_is_for_strategies_that_go_from_step_to_step() {
         );
         read(&yaml(&text)).map(|manifest| manifest.fence).map_err(|error| error.to_string())
     };
-    let (arms, canary) = ("arms: { v1: 50%, v2: 50% }", "canary: { steps: [{ weight: 100% }] }");
+    let arms = "arms: { v1: 50%, v2: 50% }";
+    let canary = "canary: { steps: [{ weight: 100% }] }";
     assert_eq!(fence(canary, "true"), Ok(Some(WhenCutOff::Freeze)));
     assert_eq!(fence("blueGreen: {}", "{ whenCutOff: refuse }"), Ok(Some(WhenCutOff::Refuse)));
     for (strategy, value, refusal) in [

@@ -62,7 +62,8 @@ pub(super) fn decide_experiment(
     }
 
     let mut waits_for = Vec::new();
-    let (mut recommended, mut needs_person) = (None, None);
+    let mut recommended = None;
+    let mut needs_person = None;
     if let Some(winner) = look.winner() {
         let label = input.label(winner);
         let of_winner: Vec<&GateResult> = gates.iter().filter(|gate| gate.version() == winner).collect();
@@ -396,7 +397,8 @@ fn bandit_evidence(look: &bandit_analysis::BanditAnalysis, stop: Option<&StopRul
                 ..plain("expectedLoss", Some(*version), loss, outlook.samples)
             });
         }
-        let (mean, deviation) = (outlook.posterior_mean, outlook.posterior_deviation);
+        let mean = outlook.posterior_mean;
+        let deviation = outlook.posterior_deviation;
         evidence.push(Measure {
             lower: bound(mean - 2.0 * deviation),
             upper: bound(mean + 2.0 * deviation),
@@ -407,7 +409,10 @@ fn bandit_evidence(look: &bandit_analysis::BanditAnalysis, stop: Option<&StopRul
 }
 
 fn plain(what: &str, version: Option<Ordinal>, value: f64, samples: u64) -> Measure {
-    let (lower, upper, threshold, alpha) = (None, None, None, None);
+    let lower = None;
+    let upper = None;
+    let threshold = None;
+    let alpha = None;
     Measure { what: what.to_owned(), version, value: micro(value), lower, upper, samples, threshold, alpha }
 }
 

@@ -210,7 +210,8 @@ fn p_values_of_rewards_that_were_dropped_are_forgotten() {
     world.conversions(THIRD, 2_000, 1_000);
     assert!(world.step().next.what.starts_with("recommended: v2 is better than v1"));
     let name = world.rollout().name.clone();
-    let (from, to) = (LogTime::from_micros(0), LogTime::from_micros(world.now_micros));
+    let from = LogTime::from_micros(0);
+    let to = LogTime::from_micros(world.now_micros);
     world.apply(RolloutCommand::DropLearning { name, from, to }).unwrap();
     // The difference would be just beyond chance for a single arm, but not for one of two.
     world.conversions(STABLE, 5_000, 2_500);
@@ -315,7 +316,8 @@ fn a_bandit_whose_rewards_were_all_taken_back_begins_anew() {
     world.conversions(CANDIDATE, 100, 80);
     world.step();
     assert_eq!(weight(&world, CANDIDATE), 950_000);
-    let (name, now) = (world.rollout().name.clone(), LogTime::from_micros(world.now_micros));
+    let name = world.rollout().name.clone();
+    let now = LogTime::from_micros(world.now_micros);
     world.apply(RolloutCommand::DropLearning { name, from: LogTime::default(), to: now }).unwrap();
     world.pass(MINUTE);
     let plan = world.step();

@@ -22,7 +22,8 @@ pub(super) fn are_reported(rollout: &Rollout) -> bool {
 }
 
 pub(super) fn hold(input: &PlanInput<'_>) -> Option<Decided> {
-    let (measures, stable) = (input.measures, input.rollout.stable());
+    let measures = input.measures;
+    let stable = input.rollout.stable();
     let counts = |cell: &TrafficCell| (cell.declined, cell.declined + cell.judged());
     let of_stable = if measures.earlier.requests == 0 { measures.requests.get(&stable) } else { None };
     let of_stable = counts(of_stable.unwrap_or(&measures.earlier));
@@ -34,7 +35,8 @@ pub(super) fn hold(input: &PlanInput<'_>) -> Option<Decided> {
         let mut pairs = live.into_iter().chain(copied.map(|own| ((0, own.1), own)));
         let (base, own) = pairs
             .find(|(base, own)| rate_difference(*base, *own, MARGIN, &RIGOR).verdict == Verdict::Fail)?;
-        let (label, stable) = (input.label(version), input.label(stable));
+        let label = input.label(version);
+        let stable = input.label(stable);
         Some(format!("{label} declined {} of {}, and {stable} {} of {}", own.0, own.1, base.0, base.1))
     };
     let found: Vec<String> = tried_versions(input.rollout).into_iter().filter_map(describe).collect();

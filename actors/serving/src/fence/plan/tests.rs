@@ -26,7 +26,8 @@ impl Leader {
         cluster.fence("digits", when_cut_off);
         let began = Instant::now();
         let now = began + 3_600 * SECOND;
-        let (seen, departures) = (FirstSeen::new(), Departures::default());
+        let seen = FirstSeen::new();
+        let departures = Departures::default();
         let mut leader = Self { cluster, nodes, words: BTreeMap::new(), began, now, seen, departures };
         nodes.into_iter().for_each(|node| leader.hears(node));
         leader

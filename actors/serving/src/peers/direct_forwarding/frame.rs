@@ -65,7 +65,9 @@ pub(super) fn begun(kind: FrameKind, id: u64, body_bytes: usize) -> BytesMut {
 /// Removes the first frame from the buffer, if it is complete.
 pub(super) fn take(read: &mut BytesMut, body_bytes_max: usize) -> Result<Option<DirectFrame>, CloseReason> {
     let Some(mut head) = read.get(..HEAD_BYTES) else { return Ok(None) };
-    let (body_bytes, kind, id) = (head.get_u32() as usize, head.get_u8(), head.get_u64());
+    let body_bytes = head.get_u32() as usize;
+    let kind = head.get_u8();
+    let id = head.get_u64();
     if body_bytes > body_bytes_max {
         return Err(CloseReason::Frame(format!("{body_bytes} bytes, and {body_bytes_max} are allowed")));
     }
@@ -93,7 +95,8 @@ mod tests {
     fn frames_are_read_in_whatever_pieces_they_come() {
         let sent = [framed(FrameKind::Hello, 0, &hello()), bare(FrameKind::Cancel, u64::MAX)].concat();
         for size in [1, 5, 13, sent.len()] {
-            let (mut read, mut frames) = (BytesMut::new(), Vec::new());
+            let mut read = BytesMut::new();
+            let mut frames = Vec::new();
             for piece in sent.chunks(size) {
                 read.extend_from_slice(piece);
                 while let Some(frame) = take(&mut read, 100).unwrap() {

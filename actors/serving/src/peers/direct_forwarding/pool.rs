@@ -67,7 +67,8 @@ impl DirectPool {
 
     /// Opens a connection and runs it until it ends.
     async fn keep(self: Arc<Self>, core: usize, peer: Replica) {
-        let (node_id, over) = (peer.node_id, self.open_and_run(core, &peer).await);
+        let node_id = peer.node_id;
+        let over = self.open_and_run(core, &peer).await;
         tracing::debug!(peer = %node_id, %over, "requests are forwarded to it the ordinary way for now");
         let Some(ways) = self.cores.get(core) else { return };
         if peer.load.lost.is_cancelled() {

@@ -107,7 +107,8 @@ async fn welcome(
         return Err(CloseReason::Frame(format!("{kind:?} is no greeting")));
     }
     let hello = ForwardHello::decode(body).map_err(|error| CloseReason::Frame(error.to_string()))?;
-    let (from, to) = (hello.from.to_string(), hello.to.to_string());
+    let from = hello.from.to_string();
+    let to = hello.to.to_string();
     match own.check_caller(&hello.cluster_id, &from, &to) {
         Ok(()) => Ok(writer.send_now(bare(FrameKind::Welcome, 0)).await?),
         Err(status) => {

@@ -233,9 +233,11 @@ fn echo_when_let(
     inside: &Arc<AtomicUsize>,
     may_answer: &Arc<Semaphore>,
 ) -> impl Fn(ForwardRequest) -> BoxFuture<'static, Result<ForwardResponse, InferError>> + Clone + use<> {
-    let (inside, may_answer) = (Arc::clone(inside), Arc::clone(may_answer));
+    let inside = Arc::clone(inside);
+    let may_answer = Arc::clone(may_answer);
     move |request| {
-        let (here, may_answer) = (Inside::enter(&inside), Arc::clone(&may_answer));
+        let here = Inside::enter(&inside);
+        let may_answer = Arc::clone(&may_answer);
         Box::pin(async move {
             let _here = here;
             may_answer.acquire().await.unwrap().forget();
@@ -247,12 +249,14 @@ fn echo_when_let(
 #[tokio::test]
 async fn a_request_that_is_dropped_is_cancelled_at_the_peer_and_the_others_go_on() {
     for tls in &with_and_without_secret() {
-        let (inside, may_answer) = (Arc::new(AtomicUsize::new(0)), Arc::new(Semaphore::new(0)));
+        let inside = Arc::new(AtomicUsize::new(0));
+        let may_answer = Arc::new(Semaphore::new(0));
         let answer = echo_when_let(&inside, &may_answer);
         let address = node(tls, answer, &CancellationToken::new()).await;
         let (asking, _over) = open(&address, tls).await;
         let sender = Sender::new(b"a");
-        let (first, second) = (sender.ask(&asking).unwrap(), sender.ask(&asking).unwrap());
+        let first = sender.ask(&asking).unwrap();
+        let second = sender.ask(&asking).unwrap();
         eventually("both run at the peer", || inside.load(SeqCst) == 2).await;
         drop(first);
         eventually("the peer has stopped one", || inside.load(SeqCst) == 1).await;
@@ -311,7 +315,8 @@ async fn a_panic_at_the_peer_is_a_refusal_of_that_request_only() {
 #[tokio::test]
 async fn a_node_that_leaves_answers_what_it_has_and_takes_nothing_new() {
     for tls in &with_and_without_secret() {
-        let (inside, may_answer) = (Arc::new(AtomicUsize::new(0)), Arc::new(Semaphore::new(0)));
+        let inside = Arc::new(AtomicUsize::new(0));
+        let may_answer = Arc::new(Semaphore::new(0));
         let answer = echo_when_let(&inside, &may_answer);
         let end = CancellationToken::new();
         let address = node(tls, answer, &end).await;

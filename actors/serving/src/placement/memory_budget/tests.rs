@@ -46,10 +46,11 @@ fn drawn_cluster(random: &mut StdRng, has_records: bool) -> TestState {
     cluster.join();
     cluster.raise(17);
     for number in 0..random.random_range(2..7) {
-        let (name, count) = (format!("m{number}"), random.random_range(1..5));
+        let name = format!("m{number}");
+        let count = random.random_range(1..5);
         for _ in 0..count {
-            let (model, ordinal) =
-                (name.parse().unwrap(), cluster.register_sized(&name, random.random_range(1..150)));
+            let model = name.parse().unwrap();
+            let ordinal = cluster.register_sized(&name, random.random_range(1..150));
             let bytes = random.random_range(1..300);
             let command = match (random.random_range(0..3), has_records) {
                 (0, true) => {
@@ -86,7 +87,8 @@ fn with_turns(cluster: &TestState) -> Vec<(Turn, &Version)> {
 /// The versions with traffic that a starting node has in the end, if it comes to their loads in this order.
 fn admitted(budget: u64, order: &[(Turn, &Version)]) -> BTreeSet<Turn> {
     let claims: Vec<_> = order.iter().map(|(turn, version)| (*turn, binding_footprint(version))).collect();
-    let (mut residents, mut loaded) = (Residents::default(), BTreeSet::new());
+    let mut residents = Residents::default();
+    let mut loaded = BTreeSet::new();
     for (place, &(turn, footprint)) in claims.iter().enumerate() {
         let waiting =
             claims[place + 1..].iter().copied().filter(|(turn, _)| turn.rank.is_resident()).collect();
@@ -100,9 +102,11 @@ fn admitted(budget: u64, order: &[(Turn, &Version)]) -> BTreeSet<Turn> {
 
 #[test]
 fn every_order_of_loads_ends_with_the_same_versions() {
-    let (mut random, mut with_refusals) = (StdRng::seed_from_u64(111), 0);
+    let mut random = StdRng::seed_from_u64(111);
+    let mut with_refusals = 0;
     for _ in 0..300 {
-        let (cluster, budget) = (drawn_cluster(&mut random, true), random.random_range(100..1_200));
+        let cluster = drawn_cluster(&mut random, true);
+        let budget = random.random_range(100..1_200);
         let mut order = with_turns(&cluster);
         let first = admitted(budget, &order);
         for _ in 0..20 {
@@ -121,7 +125,8 @@ fn every_order_of_loads_ends_with_the_same_versions() {
 fn what_the_released_rule_has_admitted_in_some_order_is_admitted_in_any() {
     let mut random = StdRng::seed_from_u64(1_904);
     for _ in 0..300 {
-        let (cluster, budget) = (drawn_cluster(&mut random, false), random.random_range(100..1_200));
+        let cluster = drawn_cluster(&mut random, false);
+        let budget = random.random_range(100..1_200);
         let mut served = with_turns(&cluster);
         served.shuffle(&mut random);
         // A load counted twice its files, and a loaded version what it had turned out to take.

@@ -109,13 +109,17 @@ impl Entry {
     pub(super) fn fail(&mut self, failure: LoadFailure, retry_at: Option<Instant>, now: Instant) -> Duration {
         let retry_at = retry_at.unwrap_or_else(|| now + self.backoff.next_wait());
         self.is_prepared &= failure.lacks_memory;
-        (self.phase, self.failure) = (Phase::Failed { retry_at }, Some(failure));
+        self.phase = Phase::Failed { retry_at };
+        self.failure = Some(failure);
         retry_at.saturating_duration_since(now)
     }
 
     /// Called when a load or a preparation has succeeded.
     pub(super) fn succeed(&mut self, phase: Phase) {
-        (self.phase, self.failure, self.is_prepared, self.refusals) = (phase, None, true, 0);
+        self.phase = phase;
+        self.failure = None;
+        self.is_prepared = true;
+        self.refusals = 0;
     }
 
     /// Called before a version that is not queued yet enters the queue.

@@ -40,7 +40,8 @@ fn is_needed_now(input: &PlacementInput<'_>, name: &ModelName, id: VersionId) ->
 }
 
 pub(super) fn demand(input: &PlacementInput<'_>, name: &ModelName, id: VersionId) -> Demand {
-    let (state, route) = (input.state, input.state.routes.get(name.as_str()));
+    let state = input.state;
+    let route = input.state.routes.get(name.as_str());
     let has_weight = route.is_some_and(|route| route.weight_of(id.ordinal) > 0);
     let target = || state.rollback_target(state.models.get(name.as_str())?);
     Demand {
@@ -80,7 +81,8 @@ impl Work {
 impl PlacementFollower {
     /// Decides about a load, and begins the unloads that make room for it.
     pub(super) fn admit(&self, work: &mut Work, input: &PlacementInput<'_>, order: &LoadOrder) -> Admission {
-        let (budget, needed) = (self.model_memory, work.footprint_of(order).while_loading());
+        let budget = self.model_memory;
+        let needed = work.footprint_of(order).while_loading();
         if !has_budget(input) {
             return Admission::Start;
         }
@@ -123,7 +125,8 @@ impl PlacementFollower {
             Rank::Pushed => footprint(version, measured),
             _ => binding_footprint(version),
         };
-        let (mut residents, mut waiting) = (Residents::default(), Vec::new());
+        let mut residents = Residents::default();
+        let mut waiting = Vec::new();
         for (other, entry) in work.entries().filter(|(other, _)| **other != id) {
             let resident = ranked(input, &entry.key.model, *other).filter(|(rank, _)| rank.is_resident());
             let Some(footprint) = resident.map(|(_, version)| size(version, entry.measured_bytes)) else {
@@ -137,7 +140,8 @@ impl PlacementFollower {
                 _ => {}
             }
         }
-        let (budget, own) = (self.model_memory.bytes, size(own, work.measured_bytes(name, id)));
+        let budget = self.model_memory.bytes;
+        let own = size(own, work.measured_bytes(name, id));
         let fixed = claim(budget, residents, waiting, (turn, own)).err()?;
         let [needed, fixed, all] = [own.while_loading(), fixed, budget].map(|bytes| bytes.div_ceil(1 << 20));
         let reason = format!(

@@ -109,7 +109,9 @@ fn a_registered_version_is_loaded_on_every_node() {
 fn a_node_falls_back_to_other_packages_only_while_no_peer_may_serve_the_declared_ones() {
     let fallback = "This version does not load in the environment that its files describe, so it runs on";
     let mut input = Scene::of_nodes(2);
-    let (id, this, peer) = (input.push(), input.nodes[0], input.nodes[1]);
+    let id = input.push();
+    let this = input.nodes[0];
+    let peer = input.nodes[1];
     let may_fall_back = |input: &Scene| input.plan_of(this).load[0].may_fall_back;
     input.silent.insert(peer);
     assert!(!may_fall_back(&input));
@@ -251,7 +253,8 @@ fn a_version_waits_until_an_older_namesake_is_gone_from_the_host() {
 fn a_drained_node_keeps_a_version_until_a_placed_node_has_it() {
     let mut input = Scene::of_nodes(2);
     let first = input.cluster.register("digits");
-    let (drained, other) = (input.nodes[0], input.nodes[1]);
+    let drained = input.nodes[0];
+    let other = input.nodes[1];
     let id = input.has("digits", first, LOADED);
     input.cluster.drain(drained);
     assert!(input.plan_of(drained).release.is_empty());
@@ -408,7 +411,8 @@ fn with_an_idle_time_a_rollout_keeps_its_versions_loaded_and_an_old_version_can_
 
 /// Makes one of the changes that a plan depends on, if it is possible.
 fn change(input: &mut Scene, name: &ModelName, kind: u32, number: usize) {
-    let (model, node) = (name.as_str(), input.nodes[number % input.nodes.len()]);
+    let model = name.as_str();
+    let node = input.nodes[number % input.nodes.len()];
     let Some(known) = input.cluster.state.models.get(model).cloned() else {
         input.cluster.register(model);
         return;
@@ -447,8 +451,10 @@ proptest! {
         rounds in prop::collection::vec(prop::collection::vec((0..3_usize, 0..12_u32, 0..6_usize), 1..4), 1..50),
     ) {
         let names: [ModelName; 3] = ["a", "b", "c"].map(|name| name.parse().unwrap());
-        let (mut input, mut changes) = (Scene::of_nodes(3), ModelChanges::default());
-        let (this_node, mut plans) = (input.nodes[0], BTreeMap::new());
+        let mut input = Scene::of_nodes(3);
+        let mut changes = ModelChanges::default();
+        let this_node = input.nodes[0];
+        let mut plans = BTreeMap::new();
         for round in rounds {
             for (model, kind, number) in round {
                 change(&mut input, &names[model], kind, number);

@@ -123,7 +123,8 @@ fn a_portion_of_a_segment_is_drawn_by_key_and_stays_as_the_portion_grows() {
         let says = Says::tier("gold");
         keys.iter().map(|key| label(&routed(&table, &says, "", Some(key))) == "v2").collect()
     };
-    let (tenth, third) = (taken(100_000), taken(333_333));
+    let tenth = taken(100_000);
+    let third = taken(333_333);
     let count = |taken: &[bool]| taken.iter().filter(|taken| **taken).count();
     assert!((1_850..=2_150).contains(&count(&tenth)), "{} of 20000", count(&tenth));
     assert!((6_400..=6_930).contains(&count(&third)), "{} of 20000", count(&third));
@@ -135,12 +136,14 @@ fn a_portion_of_a_segment_is_drawn_by_key_and_stays_as_the_portion_grows() {
 #[test]
 fn the_draws_of_two_rules_are_independent_and_do_not_depend_on_their_order() {
     let mut cluster = cluster();
-    let (first, second) = (rule("one", vec![], 500_000, "v2"), rule("two", vec![], 500_000, "v3"));
+    let first = rule("one", vec![], 500_000, "v2");
+    let second = rule("two", vec![], 500_000, "v3");
     cluster.configure("digits", vec![first.clone(), second.clone()], vec![]);
     let forwards = table_of(&cluster);
     cluster.configure("digits", vec![second, first], vec![]);
     let backwards = table_of(&cluster);
-    let (mut counts, mut agreed) = ([0_u32; 4], 0);
+    let mut counts = [0_u32; 4];
+    let mut agreed = 0;
     for number in 0..20_000 {
         let key = format!("user-{number}");
         let ahead = routed(&forwards, &Says::default(), "", Some(&key));
@@ -183,7 +186,8 @@ fn a_shadow_picks_by_condition_and_by_decision_not_by_key() {
     let labels: Vec<&str> =
         model.shadows.iter().map(|shadow| shadow.version.version.label.as_str()).collect();
     assert_eq!(labels, ["v2", "v3"]);
-    let (gold, silver) = (Says::tier("gold"), Says::tier("silver"));
+    let gold = Says::tier("gold");
+    let silver = Says::tier("silver");
     let ids = DecisionIds::new(NodeId::new(1_000), 1);
     let mut picked = 0;
     for _ in 0..10_000 {
@@ -205,7 +209,8 @@ fn a_rollout_compares_its_candidate_only_with_answers_of_whom_the_weights_drew()
     let table = table_of(&cluster);
     let shadow = &table.model("digits").unwrap().shadows[0];
     let ids = DecisionIds::new(NodeId::new(1_000), 1);
-    let (plain, tester) = (Says::default(), Says::tier("gold"));
+    let plain = Says::default();
+    let tester = Says::tier("gold");
     for (version, says, expected) in [("", &plain, true), ("v3", &plain, false), ("", &tester, false)] {
         let attributes = says.attributes();
         let request = RouteRequest { model: "digits", version, key: None, attributes };
@@ -224,7 +229,8 @@ fn a_change_of_weights_takes_over_what_was_compiled() {
     let before = table_of(&cluster);
     cluster.route("digits", &[("v1", 500_000), ("v2", 500_000)]);
     let after = before.updated(&cluster.state).unwrap();
-    let (before, after) = (before.model("digits").unwrap(), after.model("digits").unwrap());
+    let before = before.model("digits").unwrap();
+    let after = after.model("digits").unwrap();
     assert!(!Arc::ptr_eq(before, after));
     assert!(Arc::ptr_eq(&before.rules[0].conditions, &after.rules[0].conditions));
     assert!(Arc::ptr_eq(&before.shadows[0].conditions, &after.shadows[0].conditions));

@@ -52,7 +52,8 @@ fn a_bound_that_was_set_is_the_bound() {
 #[test]
 fn a_fast_model_whose_core_was_held_up_is_given_a_second_to_make_it_good() {
     let mut gate = LoadGate::new(QueueTime::Adaptive);
-    let (run, held_up) = (MS / 100, Instant::now());
+    let run = MS / 100;
+    let held_up = Instant::now();
     assert!(gate.admit(250 * MS, run, ONE, held_up).is_ok());
     assert!(gate.admit(200 * MS, run, ONE, held_up + 900 * MS).is_ok());
     assert!(gate.admit(50 * MS, run, ONE, held_up + 950 * MS).is_ok(), "it has");
@@ -126,7 +127,8 @@ fn simulate(model: Model, load: f64, rows: u32, bound: QueueTime, patience: Opti
     let mut busy_until = vec![began; model.parallelism.instances];
     let mut runs: Vec<(Instant, usize, Duration)> = Vec::new();
     let mut latencies: Vec<Duration> = Vec::new();
-    let (mut now, mut refused) = (began, 0);
+    let mut now = began;
+    let mut refused = 0;
     while now < end {
         now += Duration::from_secs_f64(-(1.0 - uniform()).ln() / (model.capacity() * load));
         // Starts all runs that instances begin before this arrival.

@@ -47,14 +47,16 @@ mod tests {
 
     #[test]
     fn a_run_that_goes_on_from_look_to_look_is_long() {
-        let (mut runs, began) = (LongRuns::default(), Instant::now());
+        let mut runs = LongRuns::default();
+        let began = Instant::now();
         assert!(!runs.evaluate(Some(began), began + SHORT));
         assert!(runs.evaluate(Some(began), began + SHORT + LOOK_EVERY));
     }
 
     #[test]
     fn a_core_that_is_always_at_work_on_short_runs_has_no_long_one() {
-        let (mut runs, began) = (LongRuns::default(), Instant::now());
+        let mut runs = LongRuns::default();
+        let began = Instant::now();
         for look in 1..100 {
             let now = began + look * LOOK_EVERY;
             assert!(!runs.evaluate(Some(now - SHORT), now));
@@ -63,7 +65,8 @@ mod tests {
 
     #[test]
     fn a_pause_of_the_machine_makes_no_long_run() {
-        let (mut runs, began) = (LongRuns::default(), Instant::now());
+        let mut runs = LongRuns::default();
+        let began = Instant::now();
         let after_the_pause = began + Duration::from_secs(3);
         // The missed looks follow in quick succession.
         assert!(!runs.evaluate(Some(began), after_the_pause));

@@ -219,7 +219,8 @@ mod tests {
                 replies
             };
             let mut replies = thread::spawn(run).join().unwrap();
-            let (second, fourth) = (Some("1".to_owned()), Some("3".to_owned()));
+            let second = Some("1".to_owned());
+            let fourth = Some("3".to_owned());
             assert_eq!(ids(&mut replies), [None, second, None, fourth]);
         });
     }

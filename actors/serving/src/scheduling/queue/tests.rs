@@ -365,7 +365,8 @@ fn an_idle_taker_is_woken_to_stop() {
     let queue = Arc::new(new_queue(10));
     let stopped = Arc::new(std::sync::atomic::AtomicBool::new(false));
     let taker = thread::spawn({
-        let (queue, stopped) = (Arc::clone(&queue), Arc::clone(&stopped));
+        let queue = Arc::clone(&queue);
+        let stopped = Arc::clone(&stopped);
         move || queue.take(NO_DELAY, || stopped.load(Relaxed)).is_none()
     });
     stopped.store(true, Relaxed);

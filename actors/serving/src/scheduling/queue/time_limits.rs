@@ -80,7 +80,8 @@ mod tests {
 
     #[test]
     fn a_request_waits_for_others_for_half_of_the_time_that_its_run_leaves() {
-        let (now, ms) = (Instant::now(), Duration::from_millis);
+        let now = Instant::now();
+        let ms = Duration::from_millis;
         let of = |deadline, timeout: Option<u64>| TimeLimits {
             deadline: Some(now + ms(deadline)),
             timeout: timeout.map(ms),

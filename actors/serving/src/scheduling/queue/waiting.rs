@@ -58,7 +58,8 @@ impl WaitList {
 
     /// Arrival of the request that has waited longest.
     pub(super) fn oldest(&self) -> Option<Instant> {
-        let (first, last) = (self.jobs.front()?, self.jobs.back()?);
+        let first = self.jobs.front()?;
+        let last = self.jobs.back()?;
         if first.class == last.class {
             return Some(first.queued_at);
         }

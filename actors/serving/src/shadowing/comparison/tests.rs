@@ -316,7 +316,8 @@ proptest! {
             values.into_iter().map(|value| value / sum).collect::<Vec<f32>>()
         };
         let (live, shadow): (Vec<f32>, Vec<f32>) = pairs.into_iter().unzip();
-        let (live, shadow) = (normalised(live), normalised(shadow));
+        let live = normalised(live);
+        let shadow = normalised(shadow);
         let shape = [1, live.len() as i64];
         for rule in [Agreement::TopOne, distance(max_ppm)] {
             prop_assert_eq!(

@@ -28,8 +28,8 @@ impl ClusterTraffic {
             ended: with_counts(&ended, NodeReport::default()),
             ..CountsPart::default()
         });
-        let ((set_count, sets), (interval_count, intervals)) =
-            (self.exposures.sets(), self.windows.intervals());
+        let (set_count, sets) = self.exposures.sets();
+        let (interval_count, intervals) = self.windows.intervals();
         let sets = sets.map(|units| CountsPart { units: Some(units), ..CountsPart::default() });
         let intervals =
             intervals.map(|interval| CountsPart { interval: Some(interval), ..CountsPart::default() });
@@ -48,14 +48,16 @@ impl ClusterTraffic {
     /// Puts back the head or one of the parts.
     pub(in crate::traffic) fn restore(&mut self, part: &CountsPart) {
         if let Some(head) = &part.head {
-            (self.log_index, self.dropped_through) = (head.log_index, head.dropped_through);
+            self.log_index = head.log_index;
+            self.dropped_through = head.dropped_through;
             [self.windows.started, self.windows.missing_until, self.dropped_at] =
                 [head.started_ms, head.missing_until_ms, head.dropped_at_ms]
                     .map(|at| at.map(Duration::from_millis));
         }
         if let Some(Boot { counts: Some(counts), known_since_ms, heard_at_ms }) = &part.boot {
             let [known_since, heard_at] = [*known_since_ms, *heard_at_ms].map(Duration::from_millis);
-            let (NodeReport { node_id, boot, sequence, .. }, ledgers) = (counts, Ledgers::from_wire(counts));
+            let NodeReport { node_id, boot, sequence, .. } = counts;
+            let ledgers = Ledgers::from_wire(counts);
             let running = RunningBoot { boot: *boot, sequence: *sequence, ledgers, known_since, heard_at };
             self.by_node.insert(NodeId::new(*node_id), running);
         }

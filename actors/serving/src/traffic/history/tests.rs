@@ -20,7 +20,8 @@ fn requests(model_id: u64, requests: u64) -> (VersionId, WindowCounts) {
 
 /// Three requests every two seconds.
 fn after(seconds: u64) -> TrafficHistory {
-    let (mut history, came) = (TrafficHistory::default(), ByVersion::from([requests(7, 3)]));
+    let mut history = TrafficHistory::default();
+    let came = ByVersion::from([requests(7, 3)]);
     for now_s in (BEGAN_S..BEGAN_S + seconds).step_by(2) {
         history.add(now_s, MARK, &came);
     }

@@ -36,7 +36,8 @@ pub(in crate::traffic) struct World {
 
 impl World {
     pub(in crate::traffic) fn new() -> Self {
-        let (mut cluster, now) = (TestState::default(), Instant::now());
+        let mut cluster = TestState::default();
+        let now = Instant::now();
         let servers = (0..3).map(|_| Server::new(cluster.join(), 1, now)).collect();
         // Their wall clocks disagree.
         let mut holders = [1_000, 9, 70].map(|days| Holder::new(Duration::from_hours(24 * days), now));
@@ -101,7 +102,8 @@ impl World {
 
     /// The new leader takes the newer of its own copy and the one of the node that it hears.
     fn elect(&mut self, leader: usize, heard: usize) {
-        (self.leader, self.term) = (leader, self.term + 1);
+        self.leader = leader;
+        self.term += 1;
         self.holders[heard].follow(self.term).unwrap();
         if self.holders[heard].position() > self.holders[leader].position() {
             let whole = self.whole_of(heard);
@@ -240,7 +242,8 @@ proptest! {
     ) {
         let mut world = World::new();
         world.copy_to(1);
-        let (mut reports, mut messages) = (Vec::new(), Vec::new());
+        let mut reports = Vec::new();
+        let mut messages = Vec::new();
         for (step, one, number) in steps {
             world.now += SECOND;
             let pick = |count: usize| usize::try_from(number).unwrap().checked_rem(count);

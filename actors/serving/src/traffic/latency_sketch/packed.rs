@@ -28,7 +28,8 @@ impl LatencySketch {
 
     /// Counts each answer in the middle of its joined buckets. The sum of all latencies is lost.
     pub(crate) fn unpack(mut bytes: &[u8]) -> Self {
-        let (mut sketch, mut place) = (Self::default(), 0_usize);
+        let mut sketch = Self::default();
+        let mut place = 0_usize;
         while let (Ok(further), Ok(count)) = (decode_varint(&mut bytes), decode_varint(&mut bytes)) {
             place = place.saturating_add(further as usize).min(BUCKETS_MAX / JOINED);
             sketch.add((place * JOINED + JOINED / 2).min(BUCKETS_MAX - 1), count);

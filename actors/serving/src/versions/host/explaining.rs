@@ -123,7 +123,8 @@ fn explain_here(
         kind if kind.needs_python() => unless_halted(version, explainer, || run_alone(rows)),
         _ => run_alone(rows),
     };
-    let (rows_max, call_time_max) = (version.batch_limits().max_rows, version.plan.max_run_time());
+    let rows_max = version.batch_limits().max_rows;
+    let call_time_max = version.plan.max_run_time();
     // All rows are of one caller, so a service takes them together even if requests are not batched.
     let is_unbatched_service = version.plan.remote.is_some() && version.plan.settings.max_batch == 0;
     let rows_max = if is_unbatched_service { REMOTE_ROWS as usize } else { rows_max };

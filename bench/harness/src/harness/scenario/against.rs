@@ -48,7 +48,8 @@ fn entries(bench: &Bench, starling: &mut Starling<'_>, build: &str) -> Result<Ve
 /// Accepts a difference between the builds that is no larger than the spread of their rounds.
 fn compare(model: &str, clients: usize, [theirs, ours]: &[LoadSeries; 2]) -> [Figure; 2] {
     let figure = |what| format!("{model}, clients {clients}: {what} / the other build's");
-    let (rates, p50s) = (theirs.rates(), theirs.p50s());
+    let rates = theirs.rates();
+    let p50s = theirs.p50s();
     let rate = Goal::AtLeast(1.0 - spread(&rates).max(spread(&ours.rates())));
     let p50 = Goal::AtMost(1.0 + spread(&p50s).max(spread(&ours.p50s())));
     [

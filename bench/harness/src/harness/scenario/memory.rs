@@ -47,7 +47,8 @@ fn steady_resident_bytes(pid: u32) -> Result<u64> {
         std::thread::sleep(POLL_EVERY);
         let now = machine::resident_bytes(pid)?;
         if now.abs_diff(reference) > reference / 100 {
-            (reference, since) = (now, Instant::now());
+            reference = now;
+            since = Instant::now();
         }
         if since.elapsed() >= STEADY_FOR || begin.elapsed() >= STEADY_LIMIT {
             return Ok(now);

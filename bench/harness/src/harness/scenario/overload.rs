@@ -57,7 +57,8 @@ fn measure(scenario: &str, bench: &Bench, starling: &mut Starling<'_>) -> Result
         // The median keeps one slow round from setting the rate of the next ones.
         let peak_rate = median(&peak.rates());
         for (share, measurement) in [(0.9, &mut near), (2.0, &mut twice)] {
-            let (warm_up, duration) = (bench.pace.warm_up * LONGER, bench.pace.duration * LONGER);
+            let warm_up = bench.pace.warm_up * LONGER;
+            let duration = bench.pace.duration * LONGER;
             entry.load = LoadSpec::open(share * peak_rate, warm_up, duration);
             measurement.rounds.push(answered(bench.turn(&entry)?)?);
         }

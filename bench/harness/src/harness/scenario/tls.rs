@@ -16,7 +16,8 @@ const MODEL: &str = "tiny";
 const CLIENTS: usize = 16;
 
 pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
-    let (certificate, key) = (bench.file("tls.crt"), bench.file("tls.key"));
+    let certificate = bench.file("tls.crt");
+    let key = bench.file("tls.key");
     let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()])?;
     std::fs::write(&certificate, made.cert.pem())?;
     std::fs::write(&key, made.signing_key.serialize_pem())?;

@@ -32,7 +32,8 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
         let server = format!("http://{}", starling.served(node, LoadProtocol::Grpc, "tiny").server);
         nodes.push(bench.runtime.block_on(GrpcInferenceServiceClient::connect(server))?);
     }
-    let (mut p99s, mut medians) = (Vec::new(), Vec::new());
+    let mut p99s = Vec::new();
+    let mut medians = Vec::new();
     for round in 1..=bench.pace.rounds {
         eprintln!("  round {round} of {}", bench.pace.rounds);
         let mut took_ms = Vec::with_capacity(CHANGES_PER_ROUND);

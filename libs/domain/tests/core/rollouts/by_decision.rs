@@ -21,7 +21,9 @@ fn running(plan: TestPlan) -> Log {
 /// Takes back the rewards of decisions made in these seconds since the rollout began.
 fn take_back(log: &Log, from: u64, to: u64) -> Command {
     let at = |second: u64| LogTime::from_micros(log.trial().started.as_micros() + second * SECOND_MICROS);
-    let (name, from, to) = ("trial".parse().unwrap(), at(from), at(to));
+    let name = "trial".parse().unwrap();
+    let from = at(from);
+    let to = at(to);
     Command::Rollout(RolloutCommand::DropLearning { name, from, to })
 }
 

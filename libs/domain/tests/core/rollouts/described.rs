@@ -54,7 +54,8 @@ pub fn full_state() -> State {
 #[test]
 fn members_that_cannot_read_a_description_never_meet_one() {
     let mut log = Log::for_rollouts();
-    let (needed, current) = (FeatureLevel::new(9), FeatureLevel::new(5));
+    let needed = FeatureLevel::new(9);
+    let current = FeatureLevel::new(5);
     let refused = log.refuse(start("trial", described("why")));
     assert_eq!(refused, Rejection::FeatureNotEnabled { needed, current });
     log.accept(start("trial", described("")));

@@ -15,7 +15,8 @@ use crate::plans::{NODE, ab_test, abort, bandit, epoch, feedback, publish, start
 #[test]
 fn rewards_are_credited_to_the_weights_of_the_epoch_in_which_it_was_decided() {
     let mut log = Log::running(ab_test());
-    let (early, other) = (log.reward(2, 1, 3), log.reward(1, 1, 4));
+    let early = log.reward(2, 1, 3);
+    let other = log.reward(1, 1, 4);
     log.accept(crate::plans::set_arms(
         "trial",
         vec![crate::plans::arm("control", "v1", 20), crate::plans::arm("treatment", "v2", 80)],
@@ -157,7 +158,9 @@ fn slices_that_are_too_old_to_be_told_apart_become_one() {
 /// Takes back the rewards credited between two half seconds.
 fn take_back(from: u64, to: u64) -> Command {
     let at = |second: u64| LogTime::from_micros(second * SECOND_MICROS + SECOND_MICROS / 2);
-    let (name, from, to) = ("trial".parse().unwrap(), at(from), at(to));
+    let name = "trial".parse().unwrap();
+    let from = at(from);
+    let to = at(to);
     Command::Rollout(RolloutCommand::DropLearning { name, from, to })
 }
 

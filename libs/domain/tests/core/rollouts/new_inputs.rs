@@ -15,12 +15,14 @@ fn naming_tenure() -> TestPlan {
 }
 
 pub fn commands() -> Vec<(String, Command)> {
-    let (name, spec) = ("trial".parse().unwrap(), Box::new(naming_tenure()));
+    let name = "trial".parse().unwrap();
+    let spec = Box::new(naming_tenure());
     vec![("command-0701-v4".to_owned(), Command::Rollout(RolloutCommand::Start { name, spec, again: false }))]
 }
 
 pub fn events() -> Vec<(String, Event)> {
-    let (name, weights) = ("trial".parse().unwrap(), vec![(Ordinal::new(1), ppm(1_000_000))]);
+    let name = "trial".parse().unwrap();
+    let weights = vec![(Ordinal::new(1), ppm(1_000_000))];
     let event = RolloutEvent::RolloutStarted { name, spec: resolved(&naming_tenure()), weights };
     vec![("event-8701-v4".to_owned(), Event::Rollout(event))]
 }
@@ -44,7 +46,9 @@ fn tenure() -> TensorSpec {
 
 /// Whether a canary starts towards a version whose signature has this change.
 fn starts(level: u32, change: fn(&mut Signature)) -> bool {
-    let (mut log, mut other, mut plan) = (at_level(level), signature(), canary());
+    let mut log = at_level(level);
+    let mut other = signature();
+    let mut plan = canary();
     change(&mut other);
     log.accept(register_with("digits", Some("other"), 9, VersionSettings::default(), other));
     log.accept(mark_ready("digits", 4));
@@ -78,7 +82,8 @@ fn an_input_is_newly_required_if_callers_could_leave_it_out_before() {
 
 #[test]
 fn the_names_are_stored_only_when_all_members_can_read_them() {
-    let (needed, current) = (FeatureLevel::new(14), FeatureLevel::new(13));
+    let needed = FeatureLevel::new(14);
+    let current = FeatureLevel::new(13);
     let refused = at_level(13).refuse(start("trial", naming_tenure()));
     assert_eq!(refused, Rejection::FeatureNotEnabled { needed, current });
     assert_eq!(decode_state(&encode_state(&full_state())), Ok(full_state()));

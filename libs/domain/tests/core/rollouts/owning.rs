@@ -195,7 +195,8 @@ fn below_feature_level_four_there_are_no_rollouts() {
     let mut log = Log::founded();
     log.push_ready("digits", "v1", 1);
     log.push_ready("digits", "v2", 2);
-    let (needed, current) = (FeatureLevel::new(4), FeatureLevel::new(1));
+    let needed = FeatureLevel::new(4);
+    let current = FeatureLevel::new(1);
     assert_eq!(log.refuse(start("trial", canary())), Rejection::FeatureNotEnabled { needed, current });
 }
 
@@ -209,7 +210,8 @@ fn every_step_moves_the_minimum_and_nobody_who_has_the_candidate_loses_it() {
         assert_eq!(moved(&mut log, |log| drop(log.accept(advance(step, stage)))), percent, "stage {stage}");
     }
     let mut log = Log::running(canary());
-    let (five, candidate) = (log.route().table, Some(Ordinal::new(2)));
+    let five = log.route().table;
+    let candidate = Some(Ordinal::new(2));
     log.wait(10);
     let step = log.step();
     assert_eq!(moved(&mut log, |log| drop(log.accept(advance(step, 1)))), 20);
@@ -277,7 +279,8 @@ fn a_route_that_is_nobodys_keeps_its_rules_through_a_rollout() {
     log.accept(abort("trial"));
     assert_eq!(log.route().rules, rules);
     let unchanged: Option<Vec<starling_domain::routes::rules::Rule<VersionRef>>> = None;
-    let (rules, shadows) = (unchanged, None);
+    let rules = unchanged;
+    let shadows = None;
     let nothing = RouteCommand::Configure { model: model("digits"), rules, shadows, expected_epoch: None };
     log.find_unchanged(Command::Route(nothing));
 }

@@ -91,7 +91,8 @@ fn weights_are_published_without_the_arm_and_its_rewards_stay() {
     let step = log.step();
     let refused = log.refuse(publish(step.clone(), &[(1, 40), (2, 50), (3, 10)]));
     let problem = SpecProblem::OutOfRange { found: 100_000, min: 0, max: 0 };
-    let (rollout, field) = ("trial".parse().unwrap(), "weights.third".to_owned());
+    let rollout = "trial".parse().unwrap();
+    let field = "weights.third".to_owned();
     assert_eq!(refused, Rejection::InvalidRollout { rollout, field, problem });
     log.accept(publish(step, &[(1, 30), (2, 70)]));
     assert_eq!(log.learnt(), [(1, 3, 0, 0, 7)]);
@@ -131,6 +132,7 @@ fn below_feature_level_five_no_arm_is_taken_out() {
     log.accept(start("trial", ab_test()));
     assert_eq!(log.weights(), [(1, ppm(WHOLE / 2).get()), (2, WHOLE / 2)]);
     let step = log.step();
-    let (needed, current) = (FeatureLevel::new(5), FeatureLevel::new(4));
+    let needed = FeatureLevel::new(5);
+    let current = FeatureLevel::new(4);
     assert_eq!(log.refuse(quarantine(step, &[2])), Rejection::FeatureNotEnabled { needed, current });
 }

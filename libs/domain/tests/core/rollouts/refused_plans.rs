@@ -380,7 +380,8 @@ fn windows_and_losses_have_limits() {
     short.gates[0].window = Millis(999);
     let year = 31_622_400_000;
     assert_eq!(problem(short), ("spec.gates[0].window".to_owned(), out_of_range(999, 1_000, year)));
-    let (probability_best, expected_loss) = (ppm(950_000), Some(Micro(0)));
+    let probability_best = ppm(950_000);
+    let expected_loss = Some(Micro(0));
     let free = with_bandit(|bandit| {
         bandit.stop = Some(StopRule { probability_best, min_rewards: 1, expected_loss });
     });

@@ -55,7 +55,8 @@ fn a_step_that_two_leaders_propose_happens_once() {
     let step = log.step();
     log.accept(advance(step.clone(), 1));
     let rollout = "trial".parse().unwrap();
-    let (expected, found) = (step.expected_revision, LogIndex::new(log.index));
+    let expected = step.expected_revision;
+    let found = LogIndex::new(log.index);
     let changed = Rejection::RevisionMismatch { rollout, expected, found };
     assert_eq!(log.refuse(advance(step.clone(), 1)), changed);
     assert_eq!(log.refuse(roll_back(step.clone())), changed);

@@ -7,7 +7,8 @@ use crate::log::{Log, join, raise};
 use crate::plans::{TestPlan, bandit, canary, pause, publish, resume, start, version};
 
 fn steer(revision: u64, act: Steering) -> Command {
-    let (name, expected_revision) = ("trial".parse().unwrap(), LogIndex::new(revision));
+    let name = "trial".parse().unwrap();
+    let expected_revision = LogIndex::new(revision);
     Command::Rollout(RolloutCommand::Steer { name, expected_revision, act })
 }
 
@@ -33,8 +34,10 @@ fn of_two_people_who_promote_the_same_stage_one_does() {
     let mut log = running(canary());
     let seen = log.trial().revision.get();
     log.accept(steer(seen, promote()));
-    let (stage, found) = (log.trial().stage, log.trial().revision);
-    let (rollout, expected) = ("trial".parse().unwrap(), LogIndex::new(seen));
+    let stage = log.trial().stage;
+    let found = log.trial().revision;
+    let rollout = "trial".parse().unwrap();
+    let expected = LogIndex::new(seen);
     let refused = log.refuse(steer(seen, promote()));
     assert_eq!(refused, Rejection::RevisionMismatch { rollout, expected, found });
     assert_eq!((stage, log.trial().stage), (1, 1));
@@ -58,7 +61,8 @@ fn new_weights_of_a_bandit_stand_in_nobodys_way_but_a_pause_does() {
 #[test]
 fn members_that_cannot_read_it_never_meet_it() {
     let mut log = Log::running(canary());
-    let (needed, current) = (FeatureLevel::new(9), FeatureLevel::new(5));
+    let needed = FeatureLevel::new(9);
+    let current = FeatureLevel::new(5);
     let refused = log.refuse(steer(log.trial().revision.get(), Steering::Pause));
     assert_eq!(refused, Rejection::FeatureNotEnabled { needed, current });
     log.accept(pause("trial"));

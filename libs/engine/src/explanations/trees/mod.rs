@@ -139,7 +139,9 @@ impl PreparedTrees {
     /// Shares one score of a row out among the columns.
     pub(super) fn share_out(&self, row: &[f64], element: usize, columns: &Columns) -> ShapValues {
         let score = self.trees.scores[element];
-        let (trees, shares, passing) = (&self.trees, &self.shares, &self.passing);
+        let trees = &self.trees;
+        let shares = &self.shares;
+        let passing = &self.passing;
         let players = match &self.features {
             Features::Columns(..) => Cow::Borrowed(&columns.factors[..]),
             Features::Planned(_, sources) => sources.iter().map(|column| columns.factors[*column]).collect(),
@@ -231,7 +233,8 @@ fn of_booster(
     }
     // LightGBM writes underscores for spaces.
     let written: Vec<String> = signature.inputs.iter().map(|spec| spec.name.replace(' ', "_")).collect();
-    let (exact, written) = (signature.input_finder(), NameFinder::new(&written, String::as_str));
+    let exact = signature.input_finder();
+    let written = NameFinder::new(&written, String::as_str);
     let input_of = |name: &String| exact.position(name).or_else(|| written.position(name));
     let by_name = feature_names.and_then(|names| names.iter().map(input_of).collect::<Option<Vec<_>>>());
     let columns: Vec<usize> = match by_name {
@@ -249,7 +252,8 @@ fn of_booster(
 
 fn of_plan(file: &[u8], background: &InputRows, output: usize) -> Option<(Ensemble, Features)> {
     let mut file = PlanFile::read(file).ok().filter(|file| file.plan.columns == background.columns())?;
-    let (trees, sources) = (file.take_trees(output)?, file.plan.feature_columns());
+    let trees = file.take_trees(output)?;
+    let sources = file.plan.feature_columns();
     Some((trees, Features::Planned(Box::new(file.plan), sources)))
 }
 

@@ -21,9 +21,11 @@ fn number(random: &mut Random) -> f64 {
 /// Trees whose leaves are all at the same depth.
 fn forest(random: &mut Random, count: usize, depth: usize, columns: usize) -> Ensemble {
     let splits_of_tree = (1 << depth) - 1;
-    let (mut splits, mut weights) = (Vec::new(), Vec::new());
+    let mut splits = Vec::new();
+    let mut weights = Vec::new();
     for tree in 0..count {
-        let (first_split, first_leaf) = (tree * splits_of_tree, tree * (splits_of_tree + 1));
+        let first_split = tree * splits_of_tree;
+        let first_leaf = tree * (splits_of_tree + 1);
         let next = |index: usize| match index.checked_sub(splits_of_tree) {
             None => Branch::Split(first_split + index),
             Some(leaf) => Branch::Leaf(first_leaf + leaf),

@@ -40,9 +40,11 @@ fn read_nodes(attributes: Attributes<'_>, columns: &[usize], added_to: &str) -> 
     let ids = attributes.integers("nodes_nodeids");
     let mut roots = Vec::new();
     let mut branches = HashMap::with_capacity(modes.len());
-    let (mut splits, mut leaves) = (0, 0);
+    let mut splits = 0;
+    let mut leaves = 0;
     for (index, mode) in modes.iter().enumerate() {
-        let (tree, id) = (*trees.get(index)?, *ids.get(index)?);
+        let tree = *trees.get(index)?;
+        let id = *ids.get(index)?;
         let count = if mode == LEAF { &mut leaves } else { &mut splits };
         let branch = if mode == LEAF { Branch::Leaf(*count) } else { Branch::Split(*count) };
         *count += 1;
@@ -52,7 +54,8 @@ fn read_nodes(attributes: Attributes<'_>, columns: &[usize], added_to: &str) -> 
         }
         branches.insert((tree, id), branch);
     }
-    let (features, numbers) = (attributes.integers("nodes_featureids"), attributes.numbers("nodes_values")?);
+    let features = attributes.integers("nodes_featureids");
+    let numbers = attributes.numbers("nodes_values")?;
     let passed = attributes.integers("nodes_truenodeids");
     let failed = attributes.integers("nodes_falsenodeids");
     let missing = attributes.integers("nodes_missing_value_tracks_true");
@@ -98,7 +101,8 @@ fn weights_of_nodes(
     branches: &HashMap<(i64, i64), Branch>,
 ) -> Option<Vec<Weight>> {
     let of = |what: &str| format!("{added_to}_{what}");
-    let (trees, ids) = (attributes.integers(&of("treeids")), attributes.integers(&of("nodeids")));
+    let trees = attributes.integers(&of("treeids"));
+    let ids = attributes.integers(&of("nodeids"));
     let values = attributes.numbers(&of("weights"))?;
     let mut weights = Vec::with_capacity(values.len());
     for (index, sum) in attributes.integers(&of("ids")).iter().enumerate() {
@@ -136,10 +140,10 @@ fn read_splits(attributes: Attributes<'_>, columns: &[usize]) -> Option<Ensemble
     let missing = attributes.integers("nodes_missing_value_tracks_true");
     let members = attributes.numbers("membership_values").unwrap_or_default();
     let mut members = members.split(|number| number.is_nan());
-    let (passed, passed_are_leaves) =
-        (attributes.integers("nodes_truenodeids"), attributes.integers("nodes_trueleafs"));
-    let (failed, failed_are_leaves) =
-        (attributes.integers("nodes_falsenodeids"), attributes.integers("nodes_falseleafs"));
+    let passed = attributes.integers("nodes_truenodeids");
+    let passed_are_leaves = attributes.integers("nodes_trueleafs");
+    let failed = attributes.integers("nodes_falsenodeids");
+    let failed_are_leaves = attributes.integers("nodes_falseleafs");
     let next = |branches: &[i64], are_leaves: &[i64], index: usize| {
         let branch = usize::try_from(*branches.get(index)?).ok()?;
         Some(if *are_leaves.get(index)? == 0 { Branch::Split(branch) } else { Branch::Leaf(branch) })
@@ -244,7 +248,8 @@ impl<'a> Attributes<'a> {
 
 fn elements(tensor: &TensorProto) -> Option<Vec<f64>> {
     let raw = &tensor.raw_data;
-    let (singles, doubles) = (raw.as_chunks::<4>().0, raw.as_chunks::<8>().0);
+    let singles = raw.as_chunks::<4>().0;
+    let doubles = raw.as_chunks::<8>().0;
     Some(match tensor.data_type {
         FP32 if raw.is_empty() => tensor.float_data.iter().map(|number| f64::from(*number)).collect(),
         FP32 => singles.iter().map(|bytes| f64::from(f32::from_le_bytes(*bytes))).collect(),

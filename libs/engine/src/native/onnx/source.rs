@@ -39,7 +39,8 @@ pub(crate) fn find<'a>(
     if ensembles.next().is_some() {
         return None;
     }
-    let (before, after) = (&graph.node[..index], &graph.node[index + 1..]);
+    let before = &graph.node[..index];
+    let after = &graph.node[index + 1..];
     let features = features(before, signature, inputs, ensemble.input.first()?, 0)?;
     // A classifier gives the class first.
     let scores = ensemble.output.last()?;

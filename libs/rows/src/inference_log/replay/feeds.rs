@@ -69,9 +69,11 @@ pub(super) struct AlikeRows<'a> {
 impl<'a> Feeds<'a> {
     /// Finds the model's inputs in the log.
     pub(super) fn of(log: &'a LogFiles, replayed: &'a ReplayedModel) -> Result<Self, RowsError> {
-        let (logged, inputs) = (log.index_of("inputs"), replayed.model.inputs());
+        let logged = log.index_of("inputs");
+        let inputs = replayed.model.inputs();
         let wanted = Vec::from_iter(inputs.iter().filter(|input| input.name != PARAMETERS_INPUT));
-        let (mut feeds, mut read) = (Vec::new(), IndexSet::new());
+        let mut feeds = Vec::new();
+        let mut read = IndexSet::new();
         let mut find = |name: &str| Some(read.insert_full(logged.find(name)?).0);
         let mut places = HashMap::<&str, Vec<(&str, usize, usize)>>::new();
         for (matrix, columns) in &replayed.named_matrices {
@@ -195,7 +197,8 @@ impl<'a> Feeds<'a> {
             let feeds = self.inputs.iter().map(feed).collect();
             let fields =
                 columns.iter().map(|(name, values)| Field::new(*name, values.data_type().clone(), true));
-            let (schema, count) = (Arc::new(Schema::new(Vec::from_iter(fields))), Some(all.len()));
+            let schema = Arc::new(Schema::new(Vec::from_iter(fields)));
+            let count = Some(all.len());
             let options = RecordBatchOptions::new().with_row_count(count);
             let rows = RecordBatch::try_new_with_options(schema, columns.into_values().collect(), &options)?;
             Ok(AlikeRows {

@@ -67,15 +67,16 @@ impl FetchedLog {
     pub async fn open(file: &Path) -> Result<Self, RowsError> {
         let log = LogFiles::of_file(file).await?;
         let groups = log.row_groups(i64::MIN..i64::MAX).await?;
-        let (mut chosen, mut decisions) = (Vec::new(), Vec::new());
+        let mut chosen = Vec::new();
+        let mut decisions = Vec::new();
         for (group, rows) in (0..).zip(&groups) {
             for batch in rows.read(&["is_chosen", "time", "decision"].map(LogField::column), None).await? {
                 let batch = batch?;
                 let [is_chosen, times, ids] = &batch.fields.concat()[..] else {
                     return Err(RowsError::file(file.display(), "it lacks columns of the inference log"));
                 };
-                let (is_chosen, times) =
-                    (cast(is_chosen, &DataType::Boolean)?, cast(times, &DataType::Int64)?);
+                let is_chosen = cast(is_chosen, &DataType::Boolean)?;
+                let times = cast(times, &DataType::Int64)?;
                 let ids = cast(ids, &DataType::Utf8)?;
                 for row in is_chosen.as_boolean().values().set_indices() {
                     let sent_at = Some(times.as_primitive::<Int64Type>().value(row));
@@ -105,7 +106,8 @@ impl FetchedLog {
     }
 
     async fn first_time_of(&self, input: &str) -> Result<Option<i64>, RowsError> {
-        let (fields, mut first) = ([LogField::column("time"), LogField::named("inputs", input)], None);
+        let fields = [LogField::column("time"), LogField::named("inputs", input)];
+        let mut first = None;
         for group in &self.groups {
             for batch in group.read(&fields, None).await? {
                 let batch = batch?;
@@ -138,8 +140,8 @@ impl FetchedLog {
         replayed: &ReplayedModel,
         rows_max: usize,
     ) -> Result<Vec<Vec<Tensor>>, RowsError> {
-        let (requests, mut found) =
-            (requests::each_alone(&self.chosen[..rows_max.min(self.chosen.len())]), Vec::new());
+        let requests = requests::each_alone(&self.chosen[..rows_max.min(self.chosen.len())]);
+        let mut found = Vec::new();
         if requests.is_empty() {
             return Ok(found);
         }

@@ -118,8 +118,9 @@ pub(crate) async fn replay(
     chosen: &[ChosenRow],
     receiver: &mut impl RowReceiver,
 ) -> Result<Skipped, RowsError> {
-    let (feeds, is_whole, mut skipped) =
-        (Feeds::of(log, replayed)?, replayed.needs_whole_requests(), Skipped::default());
+    let feeds = Feeds::of(log, replayed)?;
+    let is_whole = replayed.needs_whole_requests();
+    let mut skipped = Skipped::default();
     let requests = if is_whole {
         requests::whole(groups, chosen, &mut skipped).await?
     } else {
@@ -131,7 +132,8 @@ pub(crate) async fn replay(
         let mut parts = Vec::new();
         for alike in feeds.inputs(&window, &mut skipped)? {
             let mapping = Mapping { feeds: alike.feeds.clone(), kept: vec![INDEX.to_owned()] };
-            let (model, quarantine) = (Arc::clone(&replayed.model), Arc::clone(&quarantine));
+            let model = Arc::clone(&replayed.model);
+            let quarantine = Arc::clone(&quarantine);
             let scorer = Arc::new(RowScorer { model, mapping, quarantine, watch: None, log: None });
             parts.extend(parts_of(&alike, is_whole).map(|part| (Arc::clone(&scorer), part)));
         }

@@ -50,8 +50,8 @@ pub(super) async fn whole(
     let fields = ["decision", "row", "time"].map(LogField::column);
     let mut order = Vec::from_iter(0..chosen.len());
     order.sort_unstable_by_key(|index| (chosen[*index].group, chosen[*index].position));
-    let (mut numbers, mut requests) =
-        (HashMap::<String, usize>::new(), Vec::<(i64, Request, Vec<Run>)>::new());
+    let mut numbers = HashMap::<String, usize>::new();
+    let mut requests = Vec::<(i64, Request, Vec<Run>)>::new();
     for of_group in order.chunk_by(|one, other| chosen[*one].group == chosen[*other].group) {
         let positions = Vec::from_iter(of_group.iter().map(|index| chosen[*index].position));
         for batch in groups[chosen[of_group[0]].group as usize].read(&fields, Some(&positions)).await? {
@@ -72,7 +72,8 @@ pub(super) async fn whole(
             let batch = batch?;
             for_each_row(&batch, |at, decision, row, _| {
                 let Some(number) = numbers.get(decision) else { return };
-                let (runs, position) = (&mut requests[*number].2, (batch.position + at) as u32);
+                let runs = &mut requests[*number].2;
+                let position = (batch.position + at) as u32;
                 let goes_on = |run: &&mut Run| {
                     (run.group, run.position + run.length, run.first_row + run.length)
                         == (group, position, row)
@@ -85,7 +86,8 @@ pub(super) async fn whole(
         }
     }
     requests.sort_by_key(|(time, ..)| Reverse(*time));
-    let (mut complete, mut room) = (Vec::new(), ROWS_MAX);
+    let mut complete = Vec::new();
+    let mut room = ROWS_MAX;
     for (_, request, runs) in requests {
         match rows_of(runs, room) {
             Ok(rows) => {
@@ -119,9 +121,11 @@ fn for_each_row(batch: &LogBatch, mut take: impl FnMut(usize, &str, u32, i64)) -
             || RowsError::storage("a file of the inference log", "it lacks `decision`, `row` or `time`");
         Ok(cast(batch.fields[place].first().ok_or_else(missing)?, data_type)?)
     };
-    let (decisions, rows, times) =
-        (column(0, &DataType::Utf8)?, column(1, &DataType::Int64)?, column(2, &DataType::Int64)?);
-    let (rows, times) = (rows.as_primitive::<Int64Type>(), times.as_primitive::<Int64Type>());
+    let decisions = column(0, &DataType::Utf8)?;
+    let rows = column(1, &DataType::Int64)?;
+    let times = column(2, &DataType::Int64)?;
+    let rows = rows.as_primitive::<Int64Type>();
+    let times = times.as_primitive::<Int64Type>();
     for (at, decision) in decisions.as_string::<i32>().iter().enumerate() {
         take(at, decision.unwrap_or_default(), rows.value(at) as u32, times.value(at));
     }

@@ -45,7 +45,8 @@ impl RowModel for Totals {
         let numbers = |tensor: &Tensor| {
             Vec::from_iter(tensor.raw.as_chunks().0.iter().map(|it| f64::from_le_bytes(*it)))
         };
-        let (x, bonus) = (numbers(&inputs[0]), inputs.get(1).map_or(0.0, |bonus| numbers(bonus)[0]));
+        let x = numbers(&inputs[0]);
+        let bonus = inputs.get(1).map_or(0.0, |bonus| numbers(bonus)[0]);
         if x.iter().any(|x| *x < 0.0) {
             return Err(RunFailure::Rows("x is negative".to_owned()));
         }
@@ -60,8 +61,8 @@ fn totals(x: &[f64], bonus: f64) -> Vec<f64> {
 
 fn totals_model() -> ReplayedModel {
     let bonus = ColumnSpec { optional: true, ..spec("bonus", Element::Fp64, &[-1]) };
-    let (inputs, outputs) =
-        (vec![spec("x", Element::Fp64, &[-1]), bonus], vec![spec("total", Element::Fp64, &[-1])]);
+    let inputs = vec![spec("x", Element::Fp64, &[-1]), bonus];
+    let outputs = vec![spec("total", Element::Fp64, &[-1])];
     let model: Arc<dyn RowModel> = Arc::new(Totals { inputs, outputs });
     ReplayedModel {
         versions: vec![Arc::clone(&model)],
@@ -101,7 +102,8 @@ async fn append(table: &InferenceLogTable, number: i64, requests: Vec<LoggedRequ
 
 /// Fetches rows as `starling compare` does, into row groups that cut through requests.
 async fn replayed(folder: &Path, condition: &str, limit: usize) -> (BTreeMap<String, Vec<f64>>, Skipped) {
-    let (model, files) = (totals_model(), ["whole", "cut"].map(|ending| folder.with_extension(ending)));
+    let model = totals_model();
+    let files = ["whole", "cut"].map(|ending| folder.with_extension(ending));
     let sql = FetchedLog::query(&model, "m", Duration::from_hours(1), Some(condition), limit);
     let recording = LoggedTables { model: "m".into(), tables: vec![folder.display().to_string()] };
     answer(&sql, &[recording], &ExtraTables::default(), Some(SinkFormat::Parquet), &files[0]).await.unwrap();
@@ -120,16 +122,20 @@ async fn replayed(folder: &Path, condition: &str, limit: usize) -> (BTreeMap<Str
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_chosen_row_is_replayed_beside_all_rows_of_its_request() {
-    let (folder, mut random) = (tempfile::tempdir().unwrap(), StdRng::seed_from_u64(7));
+    let folder = tempfile::tempdir().unwrap();
+    let mut random = StdRng::seed_from_u64(7);
     let folder = folder.path().join("m");
-    let (table, mut expected) = (InferenceLogTable::at(folder.to_str().unwrap()).unwrap(), BTreeMap::new());
+    let table = InferenceLogTable::at(folder.to_str().unwrap()).unwrap();
+    let mut expected = BTreeMap::new();
     for piece in 1..=3 {
         let mut requests = Vec::new();
         for number in 0..100 {
-            let (id, count) = (format!("{piece}-{number}"), random.random_range(1..60));
+            let id = format!("{piece}-{number}");
+            let count = random.random_range(1..60);
             let x = Vec::from_iter((0..count).map(|_| f64::from(random.random_range(1..100))));
             // Versions have spelled the input differently, and taken it in different types.
-            let (name, values) = (["x", "X"][random.random_range(0..2)], x.iter());
+            let name = ["x", "X"][random.random_range(0..2)];
+            let values = x.iter();
             let (element, raw): (_, Vec<u8>) = match random.random_range(0..3) {
                 0 => (Element::Fp32, values.flat_map(|x| (*x as f32).to_le_bytes()).collect()),
                 1 => (Element::Fp64, values.flat_map(|x| x.to_le_bytes()).collect()),

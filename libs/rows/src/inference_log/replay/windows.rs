@@ -69,7 +69,8 @@ impl<'a> Windows<'a> {
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<Window<'a>>, RowsError> {
-        let (mut rows, mut bytes) = (0, 0);
+        let mut rows = 0;
+        let mut bytes = 0;
         while rows < WAITING_ROWS_MAX && bytes < WAITING_BYTES_MAX {
             let Some(batch) = self.read().await? else { break };
             for wanted in self.unread.drain(..batch.rows.min(self.unread.len())) {

@@ -27,7 +27,8 @@ fn feed(columns: usize) -> InputColumns {
 }
 
 fn tensor(columns: Vec<ArrayRef>, spec: &ColumnSpec) -> Tensor {
-    let (batch, feed) = (batch(columns.clone()), feed(columns.len()));
+    let batch = batch(columns.clone());
+    let feed = feed(columns.len());
     let values = convert(&batch, std::slice::from_ref(spec), &[feed], &mut 0)
         .unwrap()
         .unwrap_or_else(|wrong| panic!("{wrong:?}"));
@@ -83,7 +84,8 @@ fn rows_of_different_lengths_do_not_run_together() {
         Some(vec![Some(3), Some(4)]),
         Some(vec![Some(5)]),
     ]);
-    let (batch, spec) = (batch(vec![Arc::new(tokens)]), spec(Element::Int64, &[-1, -1]));
+    let batch = batch(vec![Arc::new(tokens)]);
+    let spec = spec(Element::Int64, &[-1, -1]);
     let values = convert(&batch, std::slice::from_ref(&spec), &[feed(1)], &mut 0).unwrap().ok().unwrap();
     assert_eq!(values[0].alike_from(0, 3), 2);
     assert_eq!(values[0].tensor(2..3).shape, [1, 1]);

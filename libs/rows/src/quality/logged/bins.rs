@@ -35,8 +35,8 @@ impl Bins {
             return Ok(None);
         }
         // An odd step does not keep to one of two kinds of rows that alternate.
-        let (step, sample) =
-            ((groups.iter().map(RowGroup::rows).sum::<usize>() / SAMPLE_ROWS) | 1, Mutex::new(Vec::new()));
+        let step = (groups.iter().map(RowGroup::rows).sum::<usize>() / SAMPLE_ROWS) | 1;
+        let sample = Mutex::new(Vec::new());
         for_each_batch(groups, std::slice::from_ref(field), |_, batch| {
             for values in batch.fields.iter().flatten() {
                 let numbers = cast(values, &DataType::Float64)?;

@@ -28,13 +28,15 @@ impl ModelClasses {
         names: &[String],
         listed: Vec<String>,
     ) -> Result<Self, String> {
-        let (width, count) = (predictions.width, predictions.width.max(2));
+        let width = predictions.width;
+        let count = predictions.width.max(2);
         let seen: BTreeSet<u16> =
             predictions.classes.iter().copied().filter(|class| *class != NONE).collect();
         let known = sorted(seen.iter().map(|class| &names[usize::from(*class)]).chain(&listed));
         if !listed.is_empty() {
             if width > 0 && listed.len() != count {
-                let (name, given) = (&predictions.score_name, listed.len());
+                let name = &predictions.score_name;
+                let given = listed.len();
                 return Err(format!("classes: there are {given}, but '{name}' has scores for {count}"));
             }
             return Ok(Self { known, columns: listed.into_iter().map(Some).collect() });

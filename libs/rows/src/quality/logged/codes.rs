@@ -23,7 +23,8 @@ impl Codes {
         if values.data_type().is_signed_integer() {
             let numbers = cast(values, &DataType::Int64)?;
             let numbers = numbers.as_primitive::<Int64Type>();
-            let (least, most) = (min(numbers).unwrap_or(0), max(numbers).unwrap_or(0));
+            let least = min(numbers).unwrap_or(0);
+            let most = max(numbers).unwrap_or(0);
             if most.abs_diff(least) < VALUES_MAX as u64 {
                 let texts = StringArray::from_iter_values((least..=most).map(|number| number.to_string()));
                 return Ok(Self { rows: numbers.unary(|number| number.wrapping_sub(least) as i32), texts });

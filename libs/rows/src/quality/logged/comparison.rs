@@ -77,7 +77,8 @@ pub(super) async fn add_to(
     let (mut cases, mut found) = served(&mut joined, &pair.versions);
     add_shadows(measurement, pair, &mut cases, &mut found, &mut joined).await?;
     for side in (0..2).filter(|side| pair.has_side_effects[*side]) {
-        let (all, version) = (cases.len(), &pair.versions[side]);
+        let all = cases.len();
+        let version = &pair.versions[side];
         cases.retain(|case| case.predictions[side].is_some());
         report.notes.extend((cases.len() < all).then(|| {
             format!("Only the rows that {version} has answered are compared, because its service is never replayed. If a call changes nothing, an admin can declare `sideEffects: false`.")
@@ -85,10 +86,12 @@ pub(super) async fn add_to(
     }
     cases.sort_unstable_by_key(|case| (!case.is_complete(), Reverse(case.origin.time), case.origin.id));
     let complete = cases.partition_point(Case::is_complete);
-    let (mut problems, incomplete) = (Vec::new(), cases.len() - complete);
+    let mut problems = Vec::new();
+    let incomplete = cases.len() - complete;
     let rows_with_label = cases.len() as u64;
     cases.truncate(complete.saturating_add(pair.replay_rows_max));
-    let (tried, mut refusal) = (cases.len() as u64, None);
+    let tried = cases.len() as u64;
+    let mut refusal = None;
     for (side, version) in pair.versions.iter().enumerate() {
         let mut wanted: Vec<&mut Case> =
             cases.iter_mut().filter(|case| case.predictions[side].is_none()).collect();
@@ -163,8 +166,8 @@ pub(super) async fn add_to(
         comparison.baseline.metrics.clone_from(&comparison.differences);
         comparison.candidate.metrics.clone_from(&comparison.differences);
     } else {
-        let (setting, values) =
-            ((outputs.column, measurement.names), cases.iter().map(|case| case.row.label));
+        let setting = (outputs.column, measurement.names);
+        let values = cases.iter().map(|case| case.row.label);
         let reader = QueryReader::new(measurement.query, setting, &labels.values, &joined.classes, values);
         let drawn = failures::count(measurement, pair, groups)?;
         wrong_type = measure(report, &mut comparison, &reader, cases, &found, drawn, (custom, &cells))
@@ -179,7 +182,8 @@ pub(super) async fn add_to(
 
 /// All labelled rows, with the predictions that the two versions have served.
 fn served(joined: &mut JoinedRows, versions: &[String; 2]) -> (Vec<Case>, [Predictions; 2]) {
-    let (mut cases, mut found) = (Vec::new(), [Predictions::default(), Predictions::default()]);
+    let mut cases = Vec::new();
+    let mut found = [Predictions::default(), Predictions::default()];
     for (rows, name) in std::mem::take(&mut joined.labelled).into_iter().zip(joined.versions.texts()) {
         for row in &rows.rows {
             let predictions = [0, 1].map(|side| {
@@ -213,7 +217,8 @@ async fn add_shadows(
     let by_id: FastMap<u64, u32> = cases.iter().map(|case| case.origin.id).zip(0..).collect();
     let coded = ["model", "version"].map(|name| LogField::column(name).with_dictionary());
     let fields = coded.into_iter().chain(["decision", "row"].map(LogField::column)).chain(outputs.fields());
-    let (model, versions) = (&measurement.recording.model, &pair.versions);
+    let model = &measurement.recording.model;
+    let versions = &pair.versions;
     let shared = Mutex::new((cases, found, &mut joined.classes));
     for_each_batch(&groups, &fields.collect::<Vec<_>>(), |_, batch| {
         let [models, shadows, decisions, rows, others @ ..] = &batch.fields[..] else { return Ok(()) };
@@ -222,8 +227,10 @@ async fn add_shadows(
         else {
             return Ok(());
         };
-        let (is_of_model, shadows) = (Codes::of(models)?.is_any_of(&[model]), Codes::of(shadows)?);
-        let (ids, outputs) = (prediction_ids(decisions, Some(&integers(rows)?))?, outputs.batch(others)?);
+        let is_of_model = Codes::of(models)?.is_any_of(&[model]);
+        let shadows = Codes::of(shadows)?;
+        let ids = prediction_ids(decisions, Some(&integers(rows)?))?;
+        let outputs = outputs.batch(others)?;
         for (side, version) in versions.iter().enumerate() {
             let is_of_version = shadows.is_any_of(&[version]);
             let rows = (0..batch.rows).filter(|row| is_of_model[*row] && is_of_version[*row]);
@@ -233,8 +240,8 @@ async fn add_shadows(
             let (cases, found, classes) = &mut *shared;
             for ((row, case), class) in rows.iter().zip(matches).zip(classes.numbers(&outputs.classes, &rows))
             {
-                let (score, known) =
-                    (outputs.score(*row as usize), &mut cases[case as usize].predictions[side]);
+                let score = outputs.score(*row as usize);
+                let known = &mut cases[case as usize].predictions[side];
                 // A shadow that failed has no outputs.
                 if known.is_none() && (class != NONE || !score.1.is_empty()) {
                     *known = Some((Source::Shadow, found[side].push(score, class)));
@@ -310,7 +317,8 @@ fn measure(
     comparison.live_failures = add_failures(&mut failed, excess, |row| cases[row].origin.id);
     report.notes.extend((excess > 0.0).then(|| {
         let [stable, own] = drawn.map(|requests| 100.0 * requests.failed_share());
-        let (baseline, candidate) = (&sides[0].version, &sides[1].version);
+        let baseline = &sides[0].version;
+        let candidate = &sides[1].version;
         format!("{candidate} has failed {own:.1}% of its live requests, and {baseline} {stable:.1}%. The excess counts against {candidate}.")
     }));
     if failed.contains(&true) {
@@ -341,11 +349,14 @@ fn measure(
     [comparison.baseline.metrics, comparison.candidate.metrics, comparison.differences] =
         compare(&samples, &cases, &units, &[]);
     comparison.lost_classes = samples[1].lost_classes(&samples[0], &units);
-    let (lost, candidate) = (&comparison.lost_classes.names, &comparison.candidate.version);
+    let lost = &comparison.lost_classes.names;
+    let candidate = &comparison.candidate.version;
     report.notes.extend((!lost.is_empty()).then(|| {
-        let (names, baseline) = (listed(lost.iter().map(String::as_str)), &comparison.baseline.version);
+        let names = listed(lost.iter().map(String::as_str));
+        let baseline = &comparison.baseline.version;
         format!("{candidate} never predicts these classes, which {baseline} gets right: {names}.")
     }));
-    (report.task, report.positive) = (Some(readings[0].task()), readings[0].positive());
+    report.task = Some(readings[0].task());
+    report.positive = readings[0].positive();
     Ok(wrong_type)
 }

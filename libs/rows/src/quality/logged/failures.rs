@@ -19,8 +19,8 @@ pub(super) fn count<Loader>(
 ) -> Result<[DrawnRequests; 2], RowsError> {
     let coded = ["outcome", "version"].map(|name| LogField::column(name).with_dictionary());
     let fields = [["time", "decision"].map(LogField::column), coded].concat();
-    let (period, all) =
-        (measurement.query.from_us..measurement.query.until_us, Mutex::new([DrawnRequests::default(); 2]));
+    let period = measurement.query.from_us..measurement.query.until_us;
+    let all = Mutex::new([DrawnRequests::default(); 2]);
     for_each_batch(groups, &fields, |_, batch| {
         let [time, decision, outcome, version] = &batch.fields[..] else { return Ok(()) };
         let ([time], [decision], [outcome], [version]) =
@@ -28,8 +28,11 @@ pub(super) fn count<Loader>(
         else {
             return Ok(());
         };
-        let (times, ids, versions) = (integers(time)?, cast(decision, &DataType::Utf8)?, Codes::of(version)?);
-        let (ids, is_ok) = (ids.as_string::<i32>(), Codes::of(outcome)?.is_any_of(&["OK"]));
+        let times = integers(time)?;
+        let ids = cast(decision, &DataType::Utf8)?;
+        let versions = Codes::of(version)?;
+        let ids = ids.as_string::<i32>();
+        let is_ok = Codes::of(outcome)?.is_any_of(&["OK"]);
         let is_answered_by = labels.each_ref().map(|version| versions.is_any_of(&[version]));
         let is_first = |row: usize| row == 0 || ids.value(row - 1) != ids.value(row);
         let rows = (0..batch.rows).filter(|row| period.contains(&times.value(*row)) && is_first(*row));

@@ -50,7 +50,8 @@ pub(super) fn add_to(
     let mut by_name: Vec<&Version> = versions.iter().collect();
     by_name.sort_by_key(|version| name(version));
     if let Some(reading) = by_name.iter().rev().find_map(|version| version.reading.as_ref()?.as_ref().ok()) {
-        (report.task, report.positive) = (Some(reading.task()), reading.positive());
+        report.task = Some(reading.task());
+        report.positive = reading.positive();
     } else if let Some(reason) = by_name.iter().find_map(|version| version.reading.as_ref()?.as_ref().err()) {
         return Err(RowsError::Unusable(Reason::quoting(
             "the labels do not fit the model's outputs",
@@ -182,7 +183,8 @@ impl Version {
         has_segments_by_period: bool,
     ) -> Self {
         let reading = (!rows.rows.is_empty()).then(|| reader.reading(name, &rows.predictions, usual));
-        let (before, mut members) = (rows.rows.len(), FastMap::<GroupKey, Vec<u32>>::default());
+        let before = rows.rows.len();
+        let mut members = FastMap::<GroupKey, Vec<u32>>::default();
         let Some(Ok(read)) = &reading else {
             return Self { number, rows, reading, unusable: 0, members, custom: CustomTerms::default() };
         };
@@ -257,7 +259,8 @@ impl Version {
             }
             group.metrics.extend(self.custom.measure(&indexes, &sample, &units));
             if let (LabelledSample::Classes(sample), true) = (&sample, is_whole) {
-                (group.confusion, group.calibration) = (sample.confusion(), sample.calibration_bins());
+                group.confusion = sample.confusion();
+                group.calibration = sample.calibration_bins();
             }
         }
         for metric in metrics {

@@ -212,13 +212,14 @@ impl Join<'_> {
         else {
             return Ok(());
         };
-        let (times, versions) = (integers(time)?, Codes::of(version)?);
+        let times = integers(time)?;
+        let versions = Codes::of(version)?;
         let times: &[i64] = times.values();
         let (key, others) = others.split_at(self.key.len());
         let (segments, others) = others.split_at(self.segments.len());
         let (custom, outputs) = others.split_at(self.custom.fields.len());
-        let (mut is_wanted, outputs) =
-            (self.wanted_rows(&Codes::of(outcome)?, &versions), self.outputs.batch(outputs)?);
+        let mut is_wanted = self.wanted_rows(&Codes::of(outcome)?, &versions);
+        let outputs = self.outputs.batch(outputs)?;
         // An item that a ranking has not returned has no label, not even the `missing` one.
         if let Some((ranks, keys)) = rank.first().zip(item_key.first()) {
             is_wanted
@@ -255,9 +256,10 @@ impl Join<'_> {
         )?;
         drop(shared);
 
-        let (mut counts, mut kept) = (FastMap::<GroupKey, JoinCounts>::default(), Vec::new());
-        let (threshold, mut scores) =
-            (self.query.threshold.unwrap_or(0.5), FastMap::<u16, Coverage>::default());
+        let mut counts = FastMap::<GroupKey, JoinCounts>::default();
+        let mut kept = Vec::new();
+        let threshold = self.query.threshold.unwrap_or(0.5);
+        let mut scores = FastMap::<u16, Coverage>::default();
         for (at, (&row, &found)) in rows.iter().zip(&found).enumerate() {
             let row = row as usize;
             let label = match found {
@@ -334,7 +336,8 @@ impl Join<'_> {
                     + if let Cell::Text(text) = &cell { size_of::<Cell>() + text.len() } else { 0 };
                 version.cells.push(cell);
             }
-            let (group, position) = (group as u32, (batch.position + row) as u32);
+            let group = group as u32;
+            let position = (batch.position + row) as u32;
             version.origins.extend(ids.as_ref().map(|ids| LogPosition {
                 id: ids[row],
                 time: times[row],
@@ -366,7 +369,8 @@ impl Join<'_> {
         outputs: &OutputBatch<'_>,
         joined: &Mutex<JoinedRows>,
     ) {
-        let (recent, mut by_code) = (self.query.recent(), vec![RecentRows::default(); versions.texts.len()]);
+        let recent = self.query.recent();
+        let mut by_code = vec![RecentRows::default(); versions.texts.len()];
         for row in (0..times.len()).filter(|row| is_wanted[*row] && recent.contains(&times[*row])) {
             let Some(code) = versions.code(row) else { continue };
             by_code[code].rows += 1;
@@ -401,7 +405,8 @@ impl Join<'_> {
         times: &[i64],
         rows: &[u32],
     ) -> Result<(Vec<Option<u64>>, Vec<Option<LabelMatch>>), RowsError> {
-        let (labels, mut keys) = (self.labels, None);
+        let labels = self.labels;
+        let mut keys = None;
         for (field, types) in labels.key_fields.iter().zip(key) {
             // Prediction ids and request ids are never hashed.
             let of_field = if labels.rules.is_per_request {

@@ -18,10 +18,13 @@ pub(super) fn of(
     counts: &LabelCounts,
     joined: &JoinedRows,
 ) -> Vec<String> {
-    let (mut notes, total, unlabelled) = (labels.notes.clone(), joined.total(), &joined.unlabelled);
+    let mut notes = labels.notes.clone();
+    let total = joined.total();
+    let unlabelled = &joined.unlabelled;
     let by = query.labels.as_ref().map_or_else(|| "decision".to_owned(), |table| table.by.join("' and '"));
     for (version, recent) in joined.recent.iter().filter(|(_, recent)| recent.non_finite_rows > 0) {
-        let (non_finite, rows) = (recent.non_finite_rows, recent.rows);
+        let non_finite = recent.non_finite_rows;
+        let rows = recent.rows;
         notes.push(format!(
             "{non_finite} of the newest {rows} predictions of version {version} are NaN or infinite."
         ));

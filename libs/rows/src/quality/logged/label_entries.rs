@@ -76,7 +76,8 @@ impl LabelEntries {
             }
             is_duplicate
         });
-        let (mut by_key, mut start) = (FastMap::default(), 0);
+        let mut by_key = FastMap::default();
+        let mut start = 0;
         by_key.reserve(entries.len());
         for of_key in entries.chunk_by_mut(|one, other| one.key == other.key) {
             for at in 1..of_key.len() {
@@ -192,7 +193,8 @@ mod tests {
                 };
                 assert_eq!(found, picked.map(|value| (*value, values.iter().any(|other| other != value))));
             }
-            let (mut found, mut expected) = (LabelCounts::default(), LabelCounts::default());
+            let mut found = LabelCounts::default();
+            let mut expected = LabelCounts::default();
             entries.count(&mut found);
             for &(key, time, _) in &labels {
                 let delays =

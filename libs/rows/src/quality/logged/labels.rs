@@ -151,8 +151,8 @@ impl LabelIndex {
         while let Some(batch) = batches.next().await {
             let batch = batch.map_err(unreadable)?.fed()?;
             let known = labels.values.len();
-            let (keys, values) =
-                (&batch.columns()[..table.by.len()], labels.intern_all(batch.column(table.by.len()))?);
+            let keys = &batch.columns()[..table.by.len()];
+            let values = labels.intern_all(batch.column(table.by.len()))?;
             budget.take(labels.values[known..].iter().map(Value::text_bytes).sum())?;
             let times = labels
                 .times
@@ -190,7 +190,8 @@ impl LabelIndex {
         }));
         while let Some(batch) = batches.next().await {
             let batch: RecordBatch = batch?;
-            let (names, numbers) = (labels.intern_all(batch.column(2))?, labels.intern_all(batch.column(3))?);
+            let names = labels.intern_all(batch.column(2))?;
+            let numbers = labels.intern_all(batch.column(3))?;
             let values: Vec<_> =
                 names.into_iter().zip(numbers).map(|(name, number)| name.or(number)).collect();
             labels.add(&batch.columns()[..1], Some(batch.column(1)), &values, None, budget)?;
@@ -262,8 +263,9 @@ impl LabelIndex {
         times: Option<&[Option<LabelTime>]>,
         budget: &Budget,
     ) -> Result<(), RowsError> {
-        let (keys, rows, before) =
-            (self.fingerprints(keys)?, rows.map(integers).transpose()?, self.unsorted.len());
+        let keys = self.fingerprints(keys)?;
+        let rows = rows.map(integers).transpose()?;
+        let before = self.unsorted.len();
         let JoinRules { times: predicted, after, .. } = &self.rules;
         // A date lasts longer than 24 hours when the clocks are put back.
         let useful = predicted.start.saturating_sub(2 * DAY_US)..predicted.end.saturating_add(*after);
@@ -288,15 +290,16 @@ impl LabelIndex {
     }
 
     fn indexed(mut self, pick: Option<Pick>) -> Self {
-        let (unsorted, after) =
-            (std::mem::take(&mut self.unsorted), self.times.as_ref().map(|_| self.rules.after));
-        let (all, values) = (unsorted.len(), &self.values);
+        let unsorted = std::mem::take(&mut self.unsorted);
+        let after = self.times.as_ref().map(|_| self.rules.after);
+        let all = unsorted.len();
+        let values = &self.values;
         let are_same = |one: u32, other: u32| values.get(one as usize) == values.get(other as usize);
         self.entries = LabelEntries::new(unsorted, after, pick, are_same);
         self.counts.duplicates = (all - self.entries.len()) as u64;
         if self.counts.incomplete > 0 {
-            let (count, lack) =
-                (self.counts.incomplete, if self.times.is_some() { "key or time" } else { "key" });
+            let count = self.counts.incomplete;
+            let lack = if self.times.is_some() { "key or time" } else { "key" };
             self.notes.push(format!("{count} labels are left out because they have no {lack}."));
         }
         self.notes.extend(self.missing_words.iter().map(|(word, rows)| {

@@ -164,8 +164,11 @@ fn add(
     else {
         return Ok(());
     };
-    let (times, places, epochs) = (integers(time)?, integers(row)?, integers(epoch)?);
-    let (ranks, is_ok) = (rank.first().map(integers).transpose()?, Codes::of(outcome)?.is_any_of(&["OK"]));
+    let times = integers(time)?;
+    let places = integers(row)?;
+    let epochs = integers(epoch)?;
+    let ranks = rank.first().map(integers).transpose()?;
+    let is_ok = Codes::of(outcome)?.is_any_of(&["OK"]);
     let decisions = cast(decision, &DataType::Utf8)?;
     let decisions = decisions.as_string::<i32>();
     let any_rank = |row: usize| ranks.as_ref().filter(|it| it.is_valid(row)).map(|it| it.value(row));
@@ -212,7 +215,8 @@ fn add(
             ..Request::default()
         });
         if request.best_rank.is_none_or(|best| rank_of(row).is_some_and(|rank| rank < best)) {
-            (request.best_rank, request.unit) = (rank_of(row), units[row].unwrap_or(id));
+            request.best_rank = rank_of(row);
+            request.unit = units[row].unwrap_or(id);
             request.segments = segments.iter().map(|values| values[at]).collect();
         }
         let Some(rank) = rank_of(row) else { continue };
@@ -232,7 +236,8 @@ fn add(
 
 /// Each version on the requests that it has answered.
 fn by_group(join: &Join<'_>, read: &Requests, requests: &[Request]) -> Result<Vec<Group>, RowsError> {
-    let (query, mut members) = (join.query, BTreeMap::<_, Vec<&Request>>::new());
+    let query = join.query;
+    let mut members = BTreeMap::<_, Vec<&Request>>::new();
     for request in requests.iter().filter(|request| !request.has_failed) {
         let Some(version) = read.versions.text(request.version) else { continue };
         if !query.versions.is_empty() && query.versions.iter().all(|wanted| wanted != version) {
@@ -260,8 +265,8 @@ fn by_group(join: &Join<'_>, read: &Requests, requests: &[Request]) -> Result<Ve
     }
     let mut groups = Vec::new();
     for ((version, period, segment), requests) in members {
-        let (rows, labelled_rows) =
-            (requests.len() as u64, requests.iter().filter(|it| it.has_own_label).count() as u64);
+        let rows = requests.len() as u64;
+        let labelled_rows = requests.iter().filter(|it| it.has_own_label).count() as u64;
         let (measured_rows, mut metrics) = measured(&requests);
         metrics.extend(Estimate::share(labelled_rows, rows).map(|share| (Metric::Coverage, Ok(share))));
         let segment = segment
@@ -332,8 +337,10 @@ fn compare<Loader>(
             *difference = Err(reason);
         }
     }
-    let (of_baseline, of_candidate) = (baseline.served_rows, candidate.served_rows);
-    let ([stable, other], notes) = (versions, &mut report.notes);
+    let of_baseline = baseline.served_rows;
+    let of_candidate = candidate.served_rows;
+    let [stable, other] = versions;
+    let notes = &mut report.notes;
     notes.push(format!(
         "Each version is measured on its own requests: {of_baseline} of {stable}, and {of_candidate} of {other}."
     ));

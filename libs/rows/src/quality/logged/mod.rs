@@ -97,7 +97,8 @@ pub struct Draw {
 impl QualityMeasurement<'_> {
     /// Reports each version on its own, or compares the two of `pair`. Needs a runtime with several threads.
     pub async fn report(&self, pair: Option<&Pair<impl ModelLoader>>) -> Result<QualityReport, RowsError> {
-        let (query, log) = (self.query, &self.log);
+        let query = self.query;
+        let log = &self.log;
         if log.is_empty() {
             return Err(RowsError::NothingRecorded);
         }

@@ -31,7 +31,8 @@ impl Cause {
         if JoinKey::of_text(one.as_bytes(), is_numeric) == JoinKey::of_text(other.as_bytes(), is_numeric) {
             return None;
         }
-        let (one, other) = (one.trim(), other.trim());
+        let one = one.trim();
+        let other = other.trim();
         Some(if one == other {
             Self::Padding
         } else if one.to_lowercase() == other.to_lowercase() {
@@ -107,7 +108,8 @@ pub(super) fn find(
     }
     let found = Mutex::new(FastMap::<u64, Cause>::default());
     for_each_batch(groups, key, |_, batch| {
-        let (mut exact, texts) = (None, KeyTexts::of(batch.fields.iter().map(Vec::as_slice)));
+        let mut exact = None;
+        let texts = KeyTexts::of(batch.fields.iter().map(Vec::as_slice));
         for (field, types) in labels.key_fields.iter().zip(&batch.fields) {
             exact = Some(combined(exact, field.plain(types, batch.rows)?));
         }

@@ -198,7 +198,8 @@ impl Predictions {
     /// Returns the index of the new row.
     pub(super) fn push(&mut self, (name, scores): (&str, &[f64]), class: u16) -> u32 {
         if self.width == 0 && (1..=VALUES_MAX).contains(&scores.len()) {
-            (self.score_name, self.width) = (name.to_owned(), scores.len());
+            self.score_name = name.to_owned();
+            self.width = scores.len();
             self.scores.resize(self.classes.len() * self.width, f64::NAN);
         }
         self.classes.push(class);

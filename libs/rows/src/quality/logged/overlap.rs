@@ -111,9 +111,11 @@ fn newest(
         else {
             return Ok(());
         };
-        let (times, rows, ranks) = (integers(times)?, integers(rows)?, integers(ranks)?);
-        let (decisions, is_of_version) =
-            (cast(decisions, &DataType::Utf8)?, Codes::of(versions)?.is_any_of(&[version]));
+        let times = integers(times)?;
+        let rows = integers(rows)?;
+        let ranks = integers(ranks)?;
+        let decisions = cast(decisions, &DataType::Utf8)?;
+        let is_of_version = Codes::of(versions)?.is_any_of(&[version]);
         let (requests, count, from) = &mut *kept.lock();
         for at in (0..batch.rows).filter(|at| is_of_version[*at] && ranks.is_valid(*at)) {
             if !(*from..measurement.query.until_us).contains(&times.value(at)) {
@@ -133,7 +135,8 @@ fn newest(
             while *count > CANDIDATES_MAX
                 && let Some(((time, _), oldest)) = requests.pop_first()
             {
-                (*count, *from) = (*count - oldest.len(), time + 1);
+                *count -= oldest.len();
+                *from = time + 1;
             }
         }
         Ok(())
@@ -167,9 +170,11 @@ async fn add_shadow(
         let ([decisions], [rows], [versions]) = (&decisions[..], &rows[..], &versions[..]) else {
             return Ok(());
         };
-        let (decisions, rows, outputs) =
-            (cast(decisions, &DataType::Utf8)?, integers(rows)?, outputs.batch(others)?);
-        let (is_of_version, mut by_id) = (Codes::of(versions)?.is_any_of(candidate), by_id.lock());
+        let decisions = cast(decisions, &DataType::Utf8)?;
+        let rows = integers(rows)?;
+        let outputs = outputs.batch(others)?;
+        let is_of_version = Codes::of(versions)?.is_any_of(candidate);
+        let mut by_id = by_id.lock();
         for at in (0..batch.rows).filter(|at| is_of_version[*at]) {
             let Some(candidates) = by_id.get_mut(decisions.as_string::<i32>().value(at)) else { continue };
             if let Ok(found) = candidates.binary_search_by_key(&rows.value(at), |candidate| candidate.row) {

@@ -154,7 +154,8 @@ impl<'a> QueryReader<'a> {
     }
 
     pub(super) fn usual_reading(&self, version: &str, predictions: &Predictions) -> UsualReading {
-        let (labels, width) = (self.labels.as_deref().unwrap_or_default(), predictions.width);
+        let labels = self.labels.as_deref().unwrap_or_default();
+        let width = predictions.width;
         let is_inferred = self.query.classes.is_empty()
             && OwnClasses::of(self.query, version, predictions, &self.classes, labels).is_none()
             && (width > 1 || width == 1 && !predictions.score_contradicts_classes());
@@ -184,7 +185,9 @@ impl<'a> QueryReader<'a> {
         predictions: &Predictions,
         usual: Option<&UsualReading>,
     ) -> Result<VersionReader, String> {
-        let (query, name, width) = (self.query, &predictions.score_name, predictions.width);
+        let query = self.query;
+        let name = &predictions.score_name;
+        let width = predictions.width;
         if let Some(column) = self.column.filter(|column| *column >= width) {
             return Err(format!("score: there are {width} values in each row, and no column {}", column + 1));
         }
@@ -236,8 +239,8 @@ impl<'a> QueryReader<'a> {
             && has_classes
             && predictions.score_contradicts_classes()
         {
-            let (mut reading, reason) =
-                (self.reading(version, &predictions.without_scores(), None)?, contradiction(name, "`score`"));
+            let mut reading = self.reading(version, &predictions.without_scores(), None)?;
+            let reason = contradiction(name, "`score`");
             if let Some(classifier) = &mut reading.classifier {
                 classifier.predicted = classifier.predicted.clone().map_err(|_| reason.clone());
                 classifier.no_scores = Some(reason);
@@ -377,7 +380,8 @@ impl<'a> QueryReader<'a> {
     /// With more than two classes, the positive class is measured against all others.
     fn binary(&self, version: &Version<'_>) -> Result<VersionReader, String> {
         let Version { predictions, model, labels, range, has_many, .. } = version;
-        let (mut notes, mut frequent) = (Vec::new(), Vec::new());
+        let mut notes = Vec::new();
+        let mut frequent = Vec::new();
         for label in labels {
             if frequent.len() < 2 && !frequent.contains(label) {
                 frequent.push(label.clone());

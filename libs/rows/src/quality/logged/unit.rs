@@ -44,7 +44,8 @@ impl Unit {
         let (Self::Bucket(draw_of), [ids]) = (self, types) else {
             return fingerprints(types, rows, false, |unit| unit.fingerprint());
         };
-        let (ids, mut last) = (cast(ids, &DataType::Utf8)?, (None, None));
+        let ids = cast(ids, &DataType::Utf8)?;
+        let mut last = (None, None);
         let bucket = |id| {
             if last.0 != id {
                 last = (id, id.and_then(draw_of).map(|draw| with_row(0, draw.bucket.into())));
@@ -93,7 +94,8 @@ pub(super) fn choose(
     if let Some(name) = &query.unit {
         return measurement.log.find("unit", name).map(Unit::Field);
     }
-    let (by_key, by_bucket) = (Unit::Field(LogField::column("key")), Unit::Bucket(measurement.draw_of));
+    let by_key = Unit::Field(LogField::column("key"));
+    let by_bucket = Unit::Bucket(measurement.draw_of);
     let seen = sample([&by_key, &by_bucket], key, groups)?;
     // A sample of a ranker's rows has too few requests to show that users return.
     let is_ranker = query.ranking.is_some();
@@ -112,7 +114,8 @@ pub(super) fn choose(
 }
 
 fn sample([by_key, by_bucket]: [&Unit; 2], key: &[LogField], groups: &[RowGroup]) -> Result<Seen, RowsError> {
-    let (fields, seen) = ([&[by_key.field(), by_bucket.field()], key].concat(), Mutex::new(Seen::default()));
+    let fields = [&[by_key.field(), by_bucket.field()], key].concat();
+    let seen = Mutex::new(Seen::default());
     for group in groups.iter().rev() {
         for_each_batch(std::slice::from_ref(group), &fields, |_, batch| {
             let [routing_key, ids, key @ ..] = &batch.fields[..] else { return Ok(()) };

@@ -39,7 +39,8 @@ pub(in crate::source) struct CsvBlocks {
 
 impl CsvBlocks {
     pub(in crate::source) fn new(source: ByteSource, dialect: &CsvDialect) -> Self {
-        let (delimiter, style) = (dialect.delimiter, dialect.style);
+        let delimiter = dialect.delimiter;
+        let style = dialect.style;
         let source: ByteSource =
             if style.is_plain() { source } else { Box::new(Rewritten::new(source, delimiter, style)) };
         let has_quotes = style.has_quotes;
@@ -48,7 +49,8 @@ impl CsvBlocks {
 
     /// The next block; `None` at the end of the text.
     pub(in crate::source) fn next(&mut self) -> Result<Option<Block>, RowsError> {
-        let (mut text, line) = (std::mem::take(&mut self.rest), self.line);
+        let mut text = std::mem::take(&mut self.rest);
+        let line = self.line;
         let is_first = std::mem::take(&mut self.is_first);
         loop {
             text.reserve(BLOCK_BYTES);
@@ -126,7 +128,9 @@ mod tests {
         // Most line ends are within quotes.
         let row = format!("7,\"{}\",\"x\ny\"\n", "a\n".repeat(300));
         let text = format!("id,text,more\n{}", row.repeat(4_000));
-        let (mut blocks, mut read, mut count) = (blocks(&text), String::new(), 0);
+        let mut blocks = blocks(&text);
+        let mut read = String::new();
+        let mut count = 0;
         while let Some(block) = blocks.next().unwrap() {
             assert_eq!(block.line, read.matches('\n').count() as u64 + 1);
             read += str::from_utf8(&block.text).unwrap();

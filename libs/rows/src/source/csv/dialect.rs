@@ -55,7 +55,8 @@ impl CsvDialect {
             all.iter_mut().flatten().for_each(trim_delimiter);
         }
         let preamble = preamble::find(lines, &all, layout.width, form.names)?;
-        let (names, mut notes) = (header::distinct(&preamble.names), preamble.notes);
+        let names = header::distinct(&preamble.names);
+        let mut notes = preamble.notes;
         let rows = rows_in(&all[preamble.first_row..], layout.width, names.len());
         let further: Vec<Record> =
             further.iter().flat_map(|lines| read(lines)).filter(|row| row.len() == layout.width).collect();
@@ -82,9 +83,12 @@ impl CsvDialect {
         if let Some(column) = columns.first_mut()
             && preamble.has_row_names
         {
-            (column.kind, column.traits) = (ColumnType::Text, Traits::default());
+            column.kind = ColumnType::Text;
+            column.traits = Traits::default();
         }
-        let (delimiter, style, records_before_rows) = (layout.delimiter, layout.style, preamble.first_row);
+        let delimiter = layout.delimiter;
+        let style = layout.style;
+        let records_before_rows = preamble.first_row;
         Ok(Self { delimiter, style, records_before_rows, columns, marks, notes })
     }
 }
@@ -109,10 +113,12 @@ fn values_at<'a>(rows: &[&'a Record], place: usize) -> Vec<&'a str> {
 
 /// Names a number whose reading rests on other columns or on the delimiter. A point in plain CSV needs no note.
 fn assumption(column: &CsvColumn, delimiter: Option<u8>) -> Option<String> {
-    let (value, mark) = (column.ambiguous.as_ref()?, column.format.mark()?);
+    let value = column.ambiguous.as_ref()?;
+    let mark = column.format.mark()?;
     let plain =
         mark.plain(value).filter(|plain| plain != value || !matches!(delimiter, None | Some(b',')))?;
-    let (name, other) = (&column.name, mark.other().symbol());
+    let name = &column.name;
+    let other = mark.other().symbol();
     Some(format!("column '{name}': {value} is read as {plain}; if that is wrong, use --csv decimal={other}"))
 }
 
@@ -182,7 +188,8 @@ fn column(
 /// The first value that is not a number in a column of numbers; empty if the column has no values. `None` for
 /// a column of texts, such as postcodes.
 fn odd_value<'a>(values: impl Iterator<Item = &'a str>, format: NumberFormat) -> Option<String> {
-    let (mut has_numbers, mut odd) = (false, None);
+    let mut has_numbers = false;
+    let mut odd = None;
     for value in values {
         if is_name_in_digits(value) {
             return None;

@@ -195,7 +195,9 @@ fn numbers_as_names(
             |row: &Record| places.iter().filter_map(|place| any_number(row.get(*place)?)).collect::<Vec<_>>();
         rows.iter().filter(|row| test(&of_row(row))).count() * 2 > rows.len()
     };
-    let (count, step, are_whole) = (numbers.len(), even_step(numbers), all(&|cell| is_whole(cell.text)));
+    let count = numbers.len();
+    let step = even_step(numbers);
+    let are_whole = all(&|cell| is_whole(cell.text));
     let has_index = cells[0].text.is_empty() && !cells[0].below.is_empty() && count + 1 == cells.len();
     let is_rare = || places.iter().map(|place| cells[*place].frequency()).product::<f64>() < COINCIDENCE_MAX;
     let above_fractions = all(&|cell| cell.is_above_fractions());
@@ -290,7 +292,9 @@ mod tests {
 
     #[test]
     fn a_first_row_is_not_taken_for_names() {
-        let (names, values, unclear) = (Some(true), Some(false), None);
+        let names = Some(true);
+        let values = Some(false);
+        let unclear = None;
         for (lines, expected) in [
             ("id,fee\n1,2\n", names),
             ("1,2.5\n3,4\n", values),

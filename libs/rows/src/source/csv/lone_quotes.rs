@@ -30,7 +30,9 @@ enum State {
 /// Follows the quotes of a text that begins with a record, in line `line`. The error is the line of a quote that
 /// encloses more than one value, and whose pair stands in the middle of a text.
 pub(super) fn follow(text: &[u8], delimiter: u8, mut line: u64) -> Result<End, u64> {
-    let (mut state, mut begin, mut counted) = (State::Outside, 0, 0);
+    let mut state = State::Outside;
+    let mut begin = 0;
+    let mut counted = 0;
     while let Some(byte) = text.get(begin) {
         match state {
             State::Outside => {

@@ -98,7 +98,8 @@ pub(super) fn find(
     width: usize,
     has_names: Option<bool>,
 ) -> Result<Preamble, String> {
-    let (mut header, mut first_row) = (None::<Candidate<'_>>, None::<Candidate<'_>>);
+    let mut header = None::<Candidate<'_>>;
+    let mut first_row = None::<Candidate<'_>>;
     for index in (0..records.len().min(LINES_MAX)).filter(|index| has_values(&records[*index])) {
         let candidate = Candidate::new(text, records, index, width);
         if is_detail(candidate.line) && header.as_ref().is_none_or(|header| header.is_phrase) {
@@ -170,7 +171,8 @@ pub(super) fn find(
 }
 
 fn with_header(records: &[Record], header: Candidate<'_>, width: usize) -> Result<Preamble, String> {
-    let (mut first_row, mut notes) = (header.index + 1, Vec::from_iter(title_note(header.index)));
+    let mut first_row = header.index + 1;
+    let mut notes = Vec::from_iter(title_note(header.index));
     if let Some(index) = (first_row..records.len()).find(|index| has_values(&records[*index])) {
         let mut units = records[index].clone();
         if header.is_short && units.len() < width {
@@ -188,7 +190,8 @@ fn with_header(records: &[Record], header: Candidate<'_>, width: usize) -> Resul
     }
     if header.is_short {
         if !has_row_names(records, first_row - 1, header.columns, width) {
-            let (names, values) = (header.columns - 1, header.columns);
+            let names = header.columns - 1;
+            let values = header.columns;
             return Err(format!(
                 "its header has {names} names and its rows have {values} values, so it is not clear which column has no name; add the missing name to the header"
             ));

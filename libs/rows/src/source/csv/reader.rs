@@ -70,7 +70,8 @@ impl<'a> CsvReader<'a> {
     }
 
     fn what_is_wrong(&self, values: RecordValues<'_>) -> Option<String> {
-        let (width, expected) = (values.len(), self.dialect.columns.len());
+        let width = values.len();
+        let expected = self.dialect.columns.len();
         let has_more =
             width > expected && values.iter().skip(expected).any(|cell| !cell.trim_ascii().is_empty());
         (width < self.wanted.width_min || has_more)
@@ -106,7 +107,8 @@ impl RowReader for CsvReader<'_> {
         // The newest row, if it looks like a total. It is rejected if no row follows in the file.
         let mut total = None;
         loop {
-            let (is_full, before) = (numbers.len() >= rows_max, self.next);
+            let is_full = numbers.len() >= rows_max;
+            let before = self.next;
             if is_full && total.is_none() {
                 break;
             }
@@ -175,7 +177,8 @@ mod tests {
         let dialect = CsvDialect::of(text, &[], &CsvForm::default()).unwrap();
         let block = Block { text: text.into(), line: 1, is_first: true, is_last };
         let mut reader = CsvReader::new(block, &dialect, wanted);
-        let (mut lines, mut rejected) = (Vec::new(), Vec::new());
+        let mut lines = Vec::new();
+        let mut rejected = Vec::new();
         let mut reject = |line, _, _| {
             rejected.push(line);
             Ok(())

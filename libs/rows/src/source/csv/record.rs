@@ -95,7 +95,9 @@ mod tests {
     use super::*;
 
     fn read(text: &str, has_quotes: bool) -> Vec<Vec<String>> {
-        let (mut record, mut rest, mut records) = (RecordBuffer::default(), text.as_bytes(), Vec::new());
+        let mut record = RecordBuffer::default();
+        let mut rest = text.as_bytes();
+        let mut records = Vec::new();
         while !rest.is_empty() {
             if matches!(rest[0], b'\n' | b'\r') {
                 rest = &rest[1..];

@@ -15,7 +15,9 @@ pub(in crate::source) struct OrderedColumn {
 pub(in crate::source) fn of<'a, Names: Iterator<Item = &'a str>>(
     rows: impl Iterator<Item = Names>,
 ) -> Vec<OrderedColumn> {
-    let (mut names, mut follows, mut last) = (IndexSet::new(), HashSet::new(), Vec::new());
+    let mut names = IndexSet::new();
+    let mut follows = HashSet::new();
+    let mut last = Vec::new();
     for row in rows {
         let row: Vec<usize> = row.map(|name| names.insert_full(name.to_owned()).0).collect();
         // Usually all rows have the same fields.

@@ -31,7 +31,8 @@ pub(in crate::source) struct KeyPaths {
 impl KeyPaths {
     /// Calls `on_new` with each path that no earlier line had.
     fn add(&mut self, line: &[u8], mut on_new: impl FnMut(&[u8])) {
-        let (mut place, mut keys) = (0, 0);
+        let mut place = 0;
+        let mut keys = 0;
         self.path.clear();
         self.open.clear();
         while let Some(byte) = line.get(place) {
@@ -124,7 +125,10 @@ pub(in crate::source) fn find_late(
     bytes_left: &mut u64,
 ) -> io::Result<LateKeys> {
     let mut reader = BufReader::new(source.take(*bytes_left));
-    let (mut paths, mut line, mut lines, mut read) = (KeyPaths::default(), Vec::new(), Vec::new(), 0);
+    let mut paths = KeyPaths::default();
+    let mut line = Vec::new();
+    let mut lines = Vec::new();
+    let mut read = 0;
     let mut newest_key = Vec::new();
     while lines.len() < EXAMPLE_BYTES_MAX && reader.read_until(b'\n', &mut line)? > 0 {
         read += line.len();
@@ -171,8 +175,9 @@ mod tests {
 
     #[test]
     fn keys_without_a_column_are_named_once() {
-        let (columns, mut paths, mut lost) =
-            (columns(SAMPLE.as_bytes()).unwrap(), KeyPaths::default(), Vec::new());
+        let columns = columns(SAMPLE.as_bytes()).unwrap();
+        let mut paths = KeyPaths::default();
+        let mut lost = Vec::new();
         for line in [SAMPLE, LATE, SAMPLE, LATE] {
             paths.check(line.as_bytes(), &columns, |key| lost.push(key));
         }

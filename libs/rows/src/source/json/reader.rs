@@ -225,7 +225,9 @@ impl RowReader for NdjsonReader<'_> {
         reject: &mut dyn FnMut(u64, String, Map<String, Value>) -> Result<(), RowsError>,
     ) -> Result<Option<RawRows>, RowsError> {
         loop {
-            let (mut lines, mut ends, mut numbers) = (Vec::new(), vec![0], Vec::new());
+            let mut lines = Vec::new();
+            let mut ends = vec![0];
+            let mut numbers = Vec::new();
             let mut is_over = false;
             while numbers.len() < rows_max && lines.len() < LINES_BYTES_MAX && !is_over {
                 let begin = lines.len();
@@ -252,7 +254,9 @@ impl RowReader for NdjsonReader<'_> {
                 let each = ends.windows(2).map(|place| &lines[place[0]..place[1]]);
                 return Ok(Some(self.raw_rows(&batch, numbers, each)));
             }
-            let (mut good, mut good_numbers, mut good_lines) = (Vec::new(), Vec::new(), Vec::new());
+            let mut good = Vec::new();
+            let mut good_numbers = Vec::new();
+            let mut good_lines = Vec::new();
             for (place, number) in ends.windows(2).zip(numbers) {
                 let line = &lines[place[0]..place[1]];
                 match self.decode(&self.repaired(line), 1) {
@@ -287,7 +291,8 @@ pub(crate) fn as_json(line: &[u8]) -> Vec<u8> {
 /// Replaces the words outside strings.
 fn replaced(line: &[u8], words: &[(&[u8], &[u8])]) -> Vec<u8> {
     let mut written = Vec::with_capacity(line.len() + 8);
-    let (mut place, mut is_text) = (0, false);
+    let mut place = 0;
+    let mut is_text = false;
     while let Some(byte) = line.get(place) {
         let number = words.iter().find(|(word, _)| !is_text && line[place..].starts_with(word));
         if let Some((word, number)) = number {

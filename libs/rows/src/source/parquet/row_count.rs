@@ -22,12 +22,15 @@ pub(in crate::source) fn rows(file: &ParquetMetaData) -> i64 {
 }
 
 fn with_right_count(read: Arc<ParquetMetaData>) -> Arc<ParquetMetaData> {
-    let (file, rows) = (read.file_metadata(), rows(&read));
+    let file = read.file_metadata();
+    let rows = rows(&read);
     if file.num_rows() == rows {
         return read;
     }
-    let (created_by, notes) = (file.created_by().map(str::to_owned), file.key_value_metadata().cloned());
-    let (schema, orders) = (file.schema_descr_ptr(), file.column_orders().cloned());
+    let created_by = file.created_by().map(str::to_owned);
+    let notes = file.key_value_metadata().cloned();
+    let schema = file.schema_descr_ptr();
+    let orders = file.column_orders().cloned();
     let file = FileMetaData::new(file.version(), rows, created_by, notes, schema, orders);
     Arc::new(ParquetMetaDataBuilder::new(file).set_row_groups(read.row_groups().to_vec()).build())
 }

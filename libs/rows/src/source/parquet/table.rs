@@ -86,7 +86,8 @@ pub(in crate::source) async fn inspect(files: &[InputFile]) -> Result<TableSumma
     let ends: Vec<_> = futures::stream::iter(ends).buffered(LOOKED_AT_ONCE).try_collect().await?;
     let mut schemas = Vec::with_capacity(files.len());
     let mut declared = Vec::new();
-    let (mut rows, mut bytes) = (Vec::with_capacity(files.len()), 0);
+    let mut rows = Vec::with_capacity(files.len());
+    let mut bytes = 0;
     for (file, end) in files.iter().zip(ends) {
         rows.push(row_count::rows(end.metadata()).max(0).cast_unsigned());
         let groups = end.metadata().row_groups().iter();
@@ -256,7 +257,8 @@ mod tests {
         let source = Source::open(&selection, Arc::new(Quarantine::new(None, 0))).await.unwrap();
         let wanted: Vec<String> = wanted.iter().map(|name| (*name).to_owned()).collect();
         let mut rows = source.read(&[], &wanted).await.unwrap();
-        let (mut kinds, mut read) = (Vec::new(), Vec::new());
+        let mut kinds = Vec::new();
+        let mut read = Vec::new();
         while let Some(batch) = rows.next().await {
             let batch = batch.unwrap().kept().unwrap();
             kinds = batch.schema().fields().iter().map(|field| field.data_type().clone()).collect();
@@ -319,7 +321,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let month = folder.path().join("month=5");
         fs::create_dir(&month).unwrap();
-        let (first, second) = (month.join("1.parquet"), month.join("2.parquet"));
+        let first = month.join("1.parquet");
+        let second = month.join("2.parquet");
         write(&first, vec![column("id", Int64Array::from(vec![1]))]);
         write(
             &second,

@@ -85,7 +85,8 @@ fn neighbours(text: &[char], index: usize) -> (char, char) {
 /// Whether nearly all characters beyond ASCII are in positions that are normal in western languages. A few
 /// exceptions, such as foreign names in a large table, are allowed.
 fn is_western(text: &[char]) -> bool {
-    let (mut count, mut odd) = (0, 0);
+    let mut count = 0;
+    let mut odd = 0;
     for (index, letter) in text.iter().copied().enumerate().filter(|(_, letter)| !letter.is_ascii()) {
         let (before, after) = neighbours(text, index);
         let is_odd = match letter {
@@ -117,7 +118,9 @@ struct Letters {
 
 impl Letters {
     fn of(western: &[char], central: &[char]) -> Self {
-        let (mut count, mut differing, mut in_alphabet) = (0, 0, [0; CENTRAL_ALPHABETS.len()]);
+        let mut count = 0;
+        let mut differing = 0;
+        let mut in_alphabet = [0; CENTRAL_ALPHABETS.len()];
         let letters = central.iter().copied().enumerate();
         for (index, letter) in letters.filter(|(_, letter)| !letter.is_ascii() && letter.is_alphabetic()) {
             let Some(other) = western.get(index).copied() else { break };

@@ -213,9 +213,12 @@ impl Column {
         let mark = style.decimal.unwrap_or_else(|| random.pick(&['.', ',']));
         let other = if mark == '.' { ',' } else { '.' };
         let separator = style.thousands.map(|separator| if separator == '.' { other } else { separator });
-        let (digits, end) = (random.pick(&[0, 0, 1, 2, 3, 5]), random.pick(&[10, 1_000, 50_000, 5_000_000]));
-        let (has_negatives, has_gaps) = (random.below(4) == 0, may_have_gaps && random.below(4) == 0);
-        let (mut plain, mut written) = (Vec::new(), Vec::new());
+        let digits = random.pick(&[0, 0, 1, 2, 3, 5]);
+        let end = random.pick(&[10, 1_000, 50_000, 5_000_000]);
+        let has_negatives = random.below(4) == 0;
+        let has_gaps = may_have_gaps && random.below(4) == 0;
+        let mut plain = Vec::new();
+        let mut written = Vec::new();
         for row in 0..rows {
             let sign = if has_negatives && random.below(2) == 0 { "-" } else { "" };
             let whole = random.below(end).to_string();
@@ -267,7 +270,8 @@ impl Case {
     fn random(seed: u64) -> Self {
         let random = &mut Random(seed);
         let style = Style::random(random);
-        let (width, rows) = (1 + random.below(6), random.pick(&[2, 3, 5, 12, 40]));
+        let width = 1 + random.below(6);
+        let rows = random.pick(&[2, 3, 5, 12, 40]);
         // One column always has a number in each row.
         let complete = random.below(width);
         let column = |place| {
@@ -470,7 +474,9 @@ impl Case {
 async fn a_table_is_read_back_however_it_was_saved() {
     let seeds = std::env::var("STARLING_CSV_SEEDS").map_or(SEEDS, |seeds| seeds.parse().unwrap());
     let state = SessionContext::new().state();
-    let (mut read, mut refused, mut failures) = (0, 0, Vec::new());
+    let mut read = 0;
+    let mut refused = 0;
+    let mut failures = Vec::new();
     for (seed, case) in (0..seeds).chain(FURTHER_SEEDS).map(|seed| (seed, Case::random(seed))) {
         if case.imitates_another_table() {
             continue;

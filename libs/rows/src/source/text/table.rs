@@ -139,8 +139,11 @@ pub(in crate::source) fn inspect(
     said: &TextOptions,
     notes: &mut Vec<String>,
 ) -> Result<TableSummary, RowsError> {
-    let (mut found, uncounted) = (Vec::new(), Arc::default());
-    let (mut bytes, mut lines, mut search_bytes) = (0, 0, KEY_SEARCH_BYTES);
+    let mut found = Vec::new();
+    let uncounted = Arc::default();
+    let mut bytes = 0;
+    let mut lines = 0;
+    let mut search_bytes = KEY_SEARCH_BYTES;
     for file in files.iter().take(FILES_LOOKED_AT) {
         let wrong = |error| RowsError::file(&file.name, error);
         let open = || OpenedText::open(&file.file, &said.form, &uncounted).map_err(wrong);
@@ -338,7 +341,8 @@ impl TableProvider for TextTable {
         let all = || (0..self.schema.fields().len()).collect();
         let picked = projection.cloned().unwrap_or_else(all);
         for place in &picked {
-            let (field, source) = (self.schema.field(*place), self.inner.sources[*place]);
+            let field = self.schema.field(*place);
+            let source = self.inner.sources[*place];
             let unclear_value = Traits::of(field).unclear_value;
             if let (ColumnSource::Typed(_), Some(value)) = (source, unclear_value)
                 && field.data_type().is_numeric()
@@ -396,7 +400,8 @@ impl PartitionStream for Scan {
 
     fn execute(&self, context: Arc<TaskContext>) -> SendableRecordBatchStream {
         let mut builder = RecordBatchReceiverStream::builder(Arc::clone(&self.schema), BATCHES_AHEAD);
-        let (sender, scan) = (builder.tx(), self.clone());
+        let sender = builder.tx();
+        let scan = self.clone();
         let rows_max = context.session_config().batch_size().min(crate::source::BATCH_ROWS);
         builder.spawn_blocking(move || {
             // The reader may stop early, for example at a limit. That is not an error.
@@ -471,7 +476,8 @@ impl Scan {
             return self.read_csv(one, text, give);
         }
         let columns: Vec<&TextColumn> = wanted.keys().map(|place| &self.inner.columns[*place]).collect();
-        let (inner, mut paths) = (&*self.inner, KeyPaths::default());
+        let inner = &*self.inner;
+        let mut paths = KeyPaths::default();
         let check_keys: LineObserver<'_> = Box::new(move |line| {
             paths.check(line, &inner.columns, |key| inner.quarantine.passed().lost_key(key))
         });
@@ -493,7 +499,8 @@ impl Scan {
         text: OpenedText,
         give: &mut dyn FnMut(RecordBatch) -> bool,
     ) -> Result<bool, RowsError> {
-        let (inner, name) = (&*self.inner, &self.inner.origins.files[one.index]);
+        let inner = &*self.inner;
+        let name = &self.inner.origins.files[one.index];
         let dialect = match (dialect(&text, &[], &inner.form, name)?, one.file) {
             // Later values may show the decimal mark, as they did when the types were decided.
             (first, Some(file))
@@ -586,7 +593,8 @@ impl Scan {
     /// Converts the columns to their types. Rows with wrong values go to quarantine.
     fn batch(&self, one: OneFile<'_>, read: RawRows) -> Result<RecordBatch, RowsError> {
         let inner = &*self.inner;
-        let (rows, numbers) = (read.numbers.len(), read.numbers);
+        let rows = read.numbers.len();
+        let numbers = read.numbers;
         let fed = one.wanted.keys().zip(read.fed).filter_map(|(place, column)| Some((*place, column?)));
         let fed: BTreeMap<usize, ArrayRef> = fed.collect();
         let read: BTreeMap<usize, ArrayRef> = one.wanted.keys().copied().zip(read.columns).collect();
@@ -600,7 +608,8 @@ impl Scan {
         for source in &self.picked {
             columns.push(match source {
                 ColumnSource::Typed(place) => {
-                    let (column, values) = (&inner.columns[*place], &read[place]);
+                    let column = &inner.columns[*place];
+                    let values = &read[place];
                     if column.kind == ColumnType::Text {
                         columns.push(Arc::clone(values));
                         continue;
@@ -669,7 +678,8 @@ impl Inner {
         wanted: &BTreeMap<usize, bool>,
         name: &str,
     ) -> Result<ColumnSelection, RowsError> {
-        let (mut places, mut width_min) = (Vec::with_capacity(wanted.len()), 1);
+        let mut places = Vec::with_capacity(wanted.len());
+        let mut width_min = 1;
         let in_file: BTreeMap<&String, usize> =
             dialect.columns.iter().enumerate().rev().map(|(place, one)| (&one.name, place)).collect();
         for (place, feeds) in wanted {
@@ -681,7 +691,8 @@ impl Inner {
             }
             places.push(place);
         }
-        let (missing, passed) = (self.form.missing.clone(), Arc::clone(self.quarantine.passed()));
+        let missing = self.form.missing.clone();
+        let passed = Arc::clone(self.quarantine.passed());
         Ok(ColumnSelection { places, width_min, missing, passed })
     }
 }

@@ -75,7 +75,8 @@ pub(in crate::source) fn as_csv(source: ByteSource, wanted: Option<&str>) -> io:
         return Err(no_rows());
     }
     let Some(chosen) = chosen else {
-        let (wanted, all) = (wanted.unwrap_or_default(), others.join(", "));
+        let wanted = wanted.unwrap_or_default();
+        let all = others.join(", ");
         return Err(invalid(format!("it has no sheet '{wanted}' with rows; its sheets with rows are {all}")));
     };
     let sheet = others.remove(chosen);
@@ -269,7 +270,8 @@ fn visit(
             let (first_row, first_column) = cells.start().unwrap_or_default();
             for (row, column, cell) in cells.used_cells() {
                 let text = text(cell);
-                let (row, column) = (first_row + row as u32, first_column + column as u32);
+                let row = first_row + row as u32;
+                let column = first_column + column as u32;
                 if !text.is_empty() && !see(row, column, &text)? {
                     break;
                 }
@@ -341,7 +343,8 @@ fn duration(iso: &str) -> String {
 }
 
 fn clock(milliseconds: u64) -> String {
-    let (seconds, fraction) = (milliseconds / 1000, milliseconds % 1000);
+    let seconds = milliseconds / 1000;
+    let fraction = milliseconds % 1000;
     let clock = format!("{:02}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60);
     if fraction == 0 { clock } else { format!("{clock}.{fraction:03}") }
 }

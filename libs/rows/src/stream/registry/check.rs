@@ -36,7 +36,8 @@ pub(in crate::stream) fn check_versions(
     let submission = if settings.registers { SchemaSubmission::DryRun } else { SchemaSubmission::LookUp };
     let mut outputs = OutputSchemas::new(to, settings.subject_names, submission);
     let registry = RegistryClient::new(settings, from).map_err(|error| error.to_string())?;
-    let (mut inputs, mut check) = (InputSchemas::new(parts), SchemaCheck::default());
+    let mut inputs = InputSchemas::new(parts);
+    let mut check = SchemaCheck::default();
     let kinds = row_kinds(&registry, &mut inputs, from, values).map_err(|error| error.to_string())?;
     if kinds.is_empty() && values.is_empty() {
         let why = format!("no message could be read from {from}, and there is no subject {from}-value");

@@ -316,7 +316,8 @@ impl RegistryClient {
         }
         let response = request.header(ACCEPT, MEDIA_TYPE).send();
         let response = response.map_err(|error| unavailable(innermost(&error.without_url())))?;
-        let (status, mut text) = (response.status(), Vec::new());
+        let status = response.status();
+        let mut text = Vec::new();
         response
             .take(RESPONSE_BYTES_MAX)
             .read_to_end(&mut text)

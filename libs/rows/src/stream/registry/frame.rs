@@ -147,7 +147,8 @@ mod tests {
         let headers = OwnedHeaders::new()
             .insert(Header { key: "trace", value: Some("7") })
             .insert(Header { key: HEADER, value: Some(&b"\0\0\0\0\x05"[..]) });
-        let (value, time) = (Some(b"!".to_vec()), Timestamp::NotAvailable);
+        let value = Some(b"!".to_vec());
+        let time = Timestamp::NotAvailable;
         let message = OwnedMessage::new(value, None, "payments".to_owned(), time, 0, 0, Some(headers));
         assert_eq!(with_id_in_value(&message).payload().unwrap(), b"\0\0\0\0\x05!");
         let answer = without_id_in_headers(&message);

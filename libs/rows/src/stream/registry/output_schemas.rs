@@ -83,7 +83,8 @@ pub(super) struct OutputSchemas {
 
 impl OutputSchemas {
     pub(super) fn new(topic: &str, subject_names: SubjectNames, submission: SchemaSubmission) -> Self {
-        let (accepted, refused) = (HashMap::new(), HashMap::new());
+        let accepted = HashMap::new();
+        let refused = HashMap::new();
         Self { topic: topic.to_owned(), subject_names, submission, accepted, refused }
     }
 

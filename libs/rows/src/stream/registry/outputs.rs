@@ -68,14 +68,17 @@ pub(super) fn output_fields(
     declared: &[String],
     present: &[String],
 ) -> Result<(Vec<OutputField>, Vec<Value>), String> {
-    let (mut fields, mut values): (Vec<OutputField>, _) = (Vec::new(), Vec::new());
+    let mut fields: Vec<OutputField> = Vec::new();
+    let mut values = Vec::new();
     let options = EncoderOptions::default();
     for tensor in &outputs.tensors {
         let columns = from_tensors::columns(std::slice::from_ref(tensor), outputs.rows, &[], &[])?;
         for (column, array) in &columns {
-            let (mut rank, mut data_type) = (0, column.data_type());
+            let mut rank = 0;
+            let mut data_type = column.data_type();
             while let DataType::List(item) = data_type {
-                (rank, data_type) = (rank + 1, item.data_type());
+                rank += 1;
+                data_type = item.data_type();
             }
             // The columns of classes have names of their own, and are never lists.
             let declared_rank =

@@ -212,7 +212,9 @@ fn bearer<'a>(
         None => return Ok(None),
         Some("STATIC_TOKEN") => Bearer::Static(required(TOKEN)?.clone()),
         Some("OAUTHBEARER") => {
-            let (issuer, id, secret) = (required(ISSUER)?, required(CLIENT_ID)?, required(CLIENT_SECRET)?);
+            let issuer = required(ISSUER)?;
+            let id = required(CLIENT_ID)?;
+            let secret = required(CLIENT_SECRET)?;
             Bearer::OAuth(TokenProvider::new(issuer, id, secret, get(SCOPE).map(String::as_str)))
         }
         Some("SASL_OAUTHBEARER_INHERIT") => Bearer::OAuth(TokenProvider::of_brokers(properties)),

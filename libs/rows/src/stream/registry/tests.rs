@@ -187,7 +187,8 @@ fn floats(name: &str, values: &[f32]) -> Tensor {
 
 /// Ranks of a signature in which this output has a variable length.
 fn variable(output: &str) -> Arc<OutputRanks> {
-    let (name, shape) = (output.to_owned(), vec![-1, -1]);
+    let name = output.to_owned();
+    let shape = vec![-1, -1];
     let spec = [ColumnSpec { name, shape, ..ColumnSpec::new("", Element::Fp32, &[]) }];
     Arc::new(OutputRanks::of(&spec, &spec))
 }
@@ -205,7 +206,8 @@ struct Scene {
 impl Scene {
     /// `v1` has the output `score`, and `v2` also has `margin`.
     fn new(rule: Option<Rule>) -> Self {
-        let (score, margin) = (floats("score", &[0.5]), floats("margin", &[0.1]));
+        let score = floats("score", &[0.5]);
+        let margin = floats("margin", &[0.1]);
         let outputs = [("v1", vec![score.clone()]), ("v2", vec![score, margin])].into();
         Self {
             registry: MemoryRegistry { rule, ..MemoryRegistry::default() },
@@ -334,7 +336,8 @@ fn a_stream_of_the_last_release_continues_with_its_schemas_and_its_bytes() {
             tensor("is-nan", Element::Bool, &[1, 2], &[0, 0]),
         ];
         // The release wrote `total` as a single value, although the signature allows several.
-        (scene.model.outputs, scene.model.ranks) = ([("v1", outputs)].into(), variable("total"));
+        scene.model.outputs = [("v1", outputs)].into();
+        scene.model.ranks = variable("total");
         let id = scene.registry.add(case["subject"].as_str().unwrap(), case["request"].clone());
         let bytes = |name: &str| STANDARD.decode(case[name].as_str().unwrap()).unwrap();
         let output = scene.outputs(&[("v1", &bytes("input"))]).remove(0);
@@ -423,7 +426,8 @@ fn fields_that_nobody_reads_are_not_decoded() {
 #[test]
 fn a_broken_value_costs_only_itself() {
     for (message, _) in messages() {
-        let (cut, longer) = (&message[..message.len() - 1], [&message[..], b"\xff"].concat());
+        let cut = &message[..message.len() - 1];
+        let longer = [&message[..], b"\xff"].concat();
         let batch = [&message[..], cut, &message, &longer, &message].map(|value| ("v1", value));
         let results = Scene::new(None).run(&batch).unwrap();
         assert_eq!(results.iter().map(Result::is_ok).collect::<Vec<_>>(), [true, false, true, false, true]);
@@ -543,8 +547,8 @@ fn the_output_for_a_change_event_has_the_fields_of_its_row() {
             {"name": "note", "type": ["null", "string", "long"]}]}]},
         {"name": "after", "type": ["null", "Value"]}]}"#;
     let mut scene = Scene::new(None);
-    (scene.parts.part, scene.model.inputs) =
-        (Some("after".to_owned()), vec!["photo".to_owned(), "NOTE".to_owned()]);
+    scene.parts.part = Some("after".to_owned());
+    scene.model.inputs = vec!["photo".to_owned(), "NOTE".to_owned()];
     // The id 7, two bytes, and the third type of the union with 5.
     let changed = scene.registry.message("in", "AVRO", &text, b"\x00\x02\x0e\x04\x01\x02\x04\x0a");
     let deleted = [&changed[..5], b"\x00\x00"].concat();

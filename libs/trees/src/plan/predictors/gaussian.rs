@@ -37,8 +37,10 @@ impl Gaussian {
         features: &Features,
         data: &Data<'_>,
     ) -> Result<Self, TreeError> {
-        let (means, variances) = (data.floats(stored.means)?, data.floats(stored.variances)?);
-        let (log_peaks, log_priors) = (floats(&stored.log_peaks), floats(&stored.log_priors));
+        let means = data.floats(stored.means)?;
+        let variances = data.floats(stored.variances)?;
+        let log_peaks = floats(&stored.log_peaks);
+        let log_priors = floats(&stored.log_priors);
         let fits = log_peaks.len() == log_priors.len()
             && [means.len(), variances.len()] == [log_priors.len() * features.len(); 2];
         require(fits && !means.is_empty(), "its distributions do not fit its features")?;

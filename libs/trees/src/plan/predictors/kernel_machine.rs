@@ -71,7 +71,8 @@ impl KernelMachine {
     ) -> Result<Self, TreeError> {
         let StoredMachine { kernel, vectors, counts, coefficients, intercepts } = stored;
         let vectors = StoredRows::read(&vectors, kernel.measure(), features, data)?;
-        let (coefficients, mut end) = (data.floats(coefficients)?, 0);
+        let coefficients = data.floats(coefficients)?;
+        let mut end = 0;
         let of_class = |count: &u32| {
             end += *count as usize;
             end - *count as usize..end

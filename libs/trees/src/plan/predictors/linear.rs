@@ -32,7 +32,9 @@ impl Linear {
         features: &Features,
         data: &Data<'_>,
     ) -> Result<Self, TreeError> {
-        let (by_score, bases, count) = (data.floats(stored.weights)?, floats(&stored.bases), features.len());
+        let by_score = data.floats(stored.weights)?;
+        let bases = floats(&stored.bases);
+        let count = features.len();
         require(
             !bases.is_empty() && by_score.len() == bases.len() * count,
             "its weights do not fit its features",

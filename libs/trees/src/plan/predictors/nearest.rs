@@ -30,12 +30,16 @@ impl Candidates {
 
     /// Of two children at the same distance, the left one rises.
     fn replace_farthest(&mut self, distance: f64, row: u32) {
-        let (heap, mut at) = (&mut self.0, 0);
+        let heap = &mut self.0;
+        let mut at = 0;
         loop {
             let left = 2 * at + 1;
             let child = left + usize::from(left + 1 < heap.len() && heap[left + 1].0 > heap[left].0);
             match heap.get(child) {
-                Some(farther) if farther.0 > distance => (heap[at], at) = (*farther, child),
+                Some(farther) if farther.0 > distance => {
+                    heap[at] = *farther;
+                    at = child;
+                }
                 _ => return heap[at] = (distance, row),
             }
         }
@@ -68,7 +72,8 @@ pub(super) struct KdTree {
 impl KdTree {
     pub(super) fn read(stored: &StoredKdTree, width: usize, data: &Data<'_>) -> Result<Self, TreeError> {
         let (rows, count) = dense_rows(stored.rows, width, data)?;
-        let (places, leaf_ends) = (data.indexes(stored.places)?, data.indexes(stored.leaf_ends)?);
+        let places = data.indexes(stored.places)?;
+        let leaf_ends = data.indexes(stored.leaf_ends)?;
         let bounds = data.floats(stored.bounds)?;
         let fits = places.len() == count
             && places.iter().all(|place| (*place as usize) < count)
@@ -116,7 +121,8 @@ impl KdTree {
                 |(own, (low, high)): (&f64, (&f64, &f64))| term((low - own).max(own - high).max(0.0));
             (row.iter().zip(lows.iter().zip(highs)).map(outside).sum::<f64>(), child)
         };
-        let (left, right) = (to_box(2 * node + 1), to_box(2 * node + 2));
+        let left = to_box(2 * node + 1);
+        let right = to_box(2 * node + 2);
         for (distance, child) in if left.0 <= right.0 { [left, right] } else { [right, left] } {
             if distance <= candidates.farthest() {
                 self.visit(child, row, candidates, term);

@@ -129,7 +129,8 @@ impl Neighbours {
         chunk: &Chunk<'_>,
         scores: &mut Vec<f64>,
     ) -> Result<(), Refusal> {
-        let (mut candidates, mut has_weights) = (Candidates(Vec::new()), true);
+        let mut candidates = Candidates(Vec::new());
+        let mut has_weights = true;
         match &self.search {
             Search::BruteForce(rows) => rows.for_each_row(self.measure, features, chunk, |distances| {
                 candidates.restart(self.count);
@@ -158,7 +159,8 @@ impl Neighbours {
         };
         // Rows that equal this one share all the weight.
         let has_equal = self.weighs_by_distance && inverse(nearest[0].0).is_infinite();
-        let (start, mut total) = (scores.len(), 0.0);
+        let start = scores.len();
+        let mut total = 0.0;
         scores.resize(start + self.width, 0.0);
         let sums = &mut scores[start..];
         for (measured, row) in nearest {

@@ -82,7 +82,9 @@ impl StoredRows {
             && measure != Measure::Manhattan;
         require(fits, "its sparse rows do not fit its features")?;
         data.reserve(2 * values.len() + ends.len() + width)?;
-        let (mut keyed, mut squares, mut start) = (Vec::with_capacity(values.len()), Vec::new(), 0);
+        let mut keyed = Vec::with_capacity(values.len());
+        let mut squares = Vec::new();
+        let mut start = 0;
         for (end, row) in ends.into_iter().zip(0..) {
             let entries = std::mem::replace(&mut start, end as usize)..end as usize;
             squares.push(values[entries.clone()].iter().map(|value| value * value).sum());

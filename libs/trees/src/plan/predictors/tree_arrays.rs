@@ -34,8 +34,10 @@ impl TreeArrays {
             leaf => Branch::Leaf(!leaf as usize),
         };
         let index = |bytes| u32::from_le_bytes(bytes) as usize;
-        let (columns, gaps) = (data.array(self.features, index)?, data.bytes(self.gap_goes_left)?);
-        let (left, right) = (data.array(self.left, branch)?, data.array(self.right, branch)?);
+        let columns = data.array(self.features, index)?;
+        let gaps = data.bytes(self.gap_goes_left)?;
+        let left = data.array(self.left, branch)?;
+        let right = data.array(self.right, branch)?;
         let thresholds = data.array(self.thresholds, f64::from_le_bytes)?;
         let lengths = [gaps.len(), left.len(), right.len(), thresholds.len()];
         require(lengths == [columns.len(); 4], "the arrays of its splits differ in length")?;
@@ -47,8 +49,8 @@ impl TreeArrays {
             failed: right[at],
         };
         let mut splits: Vec<Split> = (0..columns.len()).map(split).collect();
-        let (with_sets, bits) =
-            (data.array(self.category_splits, index)?, data.array(self.category_bits, u32::from_le_bytes)?);
+        let with_sets = data.array(self.category_splits, index)?;
+        let bits = data.array(self.category_bits, u32::from_le_bytes)?;
         require(with_sets.len().checked_mul(self.category_words) == Some(bits.len()), "it lacks categories")?;
         for (at, bits) in with_sets.into_iter().zip(bits.chunks(self.category_words.max(1))) {
             let set = Categories { bits: bits.to_vec(), truncates_negative: false };
@@ -56,9 +58,10 @@ impl TreeArrays {
                 SplitTest::Category(set);
         }
 
-        let (firsts, values) =
-            (data.array(self.leaf_scores, index)?, data.array(self.leaf_values, f64::from_le_bytes)?);
-        let (width, count) = (self.leaf_width, self.initial.len());
+        let firsts = data.array(self.leaf_scores, index)?;
+        let values = data.array(self.leaf_values, f64::from_le_bytes)?;
+        let width = self.leaf_width;
+        let count = self.initial.len();
         let fits = firsts.len().checked_mul(width) == Some(values.len())
             && firsts.iter().all(|first| first + width <= count)
             && [self.factors.len(), self.bases.len()] == [count; 2];
@@ -70,7 +73,8 @@ impl TreeArrays {
         };
         let weights = values.into_iter().enumerate().filter(|(_, value)| *value != 0.0).map(weight).collect();
         let score = |sum: usize| Score { base: self.bases[sum].0, sum, factor: self.factors[sum].0 };
-        let (roots, scores) = (data.array(self.roots, branch)?, (0..count).map(score).collect());
+        let roots = data.array(self.roots, branch)?;
+        let scores = (0..count).map(score).collect();
         let mut trees = Ensemble::new(roots, splits, firsts.len(), weights, scores, Link::Identity)?;
         trees.initial_sums = floats(&self.initial);
         Ok(trees)

@@ -31,7 +31,8 @@ impl Trees {
     /// The trees are the same afterwards.
     pub(super) fn new(trees: &mut Ensemble, features: &Features, data: &Data<'_>) -> Result<Self, TreeError> {
         require(trees.splits.iter().all(|split| split.column < features.len()), "a split tests no feature")?;
-        let (mut is_tested, mut tested) = (vec![false; features.len()], Vec::new());
+        let mut is_tested = vec![false; features.len()];
+        let mut tested = Vec::new();
         trees.splits.iter().for_each(|split| is_tested[split.column] = true);
         tested.extend(features.computed().map(|(at, _)| at).filter(|at| std::mem::take(&mut is_tested[*at])));
         let computed = tested.len();
@@ -96,10 +97,12 @@ impl Trees {
     ) -> Result<(), Refusal> {
         let count = chunk.len();
         // An input column that needs no change is read where it is.
-        let (mut unchanged, mut changed) = (Vec::with_capacity(self.computed), Vec::new());
+        let mut unchanged = Vec::with_capacity(self.computed);
+        let mut changed = Vec::new();
         let mut values = Vec::with_capacity(count);
         for (feature, block) in features.computed() {
-            let (is_tested, as_it_is) = (self.columns[feature].is_some(), block.as_it_is(chunk));
+            let is_tested = self.columns[feature].is_some();
+            let as_it_is = block.as_it_is(chunk);
             let is_changed = is_tested && as_it_is.is_none();
             if is_changed || block.may_refuse() {
                 block.compute(chunk, &mut values)?;

@@ -32,7 +32,8 @@ pub(super) struct Classes {
 
 impl Classes {
     pub(super) fn read(stored: &StoredClasses, data: &Data<'_>) -> Result<Self, TreeError> {
-        let (starts, classes) = (data.indexes(stored.starts)?, data.bytes(stored.classes)?.to_vec());
+        let starts = data.indexes(stored.starts)?;
+        let classes = data.bytes(stored.classes)?.to_vec();
         let fits = starts.first() == Some(&0) && starts.is_sorted() && starts.len() == classes.len();
         require(fits, "its classes of characters are damaged")?;
         let of_ascii =
@@ -87,7 +88,8 @@ pub(super) struct Replacements {
 impl Replacements {
     pub(super) fn read(stored: StoredReplacements, data: &Data<'_>) -> Result<Self, TreeError> {
         let damaged = || invalid("its replacements of characters are damaged");
-        let (mut of_ascii, mut others) = (std::array::from_fn(|code| code as u8), HashMap::default());
+        let mut of_ascii = std::array::from_fn(|code| code as u8);
+        let mut others = HashMap::default();
         for (code, text) in data.indexes(stored.characters)?.into_iter().zip(data.texts(&stored.texts)?) {
             match (char::from_u32(code).ok_or_else(damaged)?, text) {
                 (character, [byte]) if character.is_ascii() && byte.is_ascii() => {

@@ -55,7 +55,8 @@ impl Vectorizer {
     pub(super) fn read(stored: StoredVectorizer, data: &Data<'_>) -> Result<Self, TreeError> {
         let StoredVectorizer { column, analyzer, vocabulary, is_binary, is_sublinear, weights, norm } =
             stored;
-        let (terms, weights) = (data.texts(&vocabulary)?, weights.map(|it| data.floats(it)).transpose()?);
+        let terms = data.texts(&vocabulary)?;
+        let weights = weights.map(|it| data.floats(it)).transpose()?;
         let count = terms.len();
         let vocabulary: HashMap<_, _> = terms.into_iter().map(Box::from).zip(0..).collect();
         let fits = vocabulary.len() == count && weights.as_ref().is_none_or(|weights| weights.len() == count);
@@ -78,8 +79,10 @@ impl Vectorizer {
 
     /// Returns the known terms of each text, in the order of their indexes.
     pub(super) fn terms<'a>(&self, texts: impl Iterator<Item = &'a str>) -> Groups<Entry> {
-        let (mut all, mut scratch) = (Groups::new(), Scratch::default());
-        let (mut uncounted, mut counts) = (Vec::new(), Vec::new());
+        let mut all = Groups::new();
+        let mut scratch = Scratch::default();
+        let mut uncounted = Vec::new();
+        let mut counts = Vec::new();
         for text in texts {
             self.analyzer.for_each_term(text, &mut scratch, |term| {
                 uncounted.extend(self.vocabulary.get(term));

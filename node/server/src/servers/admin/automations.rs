@@ -46,7 +46,8 @@ pub(super) async fn steer(
             return Ok(SteerAutomationResponse { says, ..SteerAutomationResponse::default() });
         }
         Action::Run => {
-            let (cause, after) = (caller.principal.as_str().to_owned(), applied.index.get());
+            let cause = caller.principal.as_str().to_owned();
+            let after = applied.index.get();
             start(automation, AutomationRun { cause, after, again: true, ..AutomationRun::default() })?
         }
         Action::Pause => (String::new(), pause(automation, &caller)),
@@ -68,7 +69,8 @@ impl AdminService {
     ) -> Result<Result<String, &'static str>, Status> {
         let mut request = Request::new(());
         request.extensions_mut().insert(auth.clone());
-        let (node, caller) = (self.node.clone(), self.caller(&request)?);
+        let node = self.node.clone();
+        let caller = self.caller(&request)?;
         let started = self.on_control(caller.timeout, async move {
             let applied = lists::state(node.running()?, false, caller.timeout / 2).await?;
             let automation = resources::find(&applied.state, &resources::key(Automation::NAME, &name)?)?;
@@ -117,7 +119,8 @@ fn start(automation: &Arc<Resource>, run: AutomationRun) -> Result<(String, Opti
 
 /// Returns nothing if it is paused already.
 fn pause(automation: &Arc<Resource>, caller: &Caller) -> Option<DetailUpdate> {
-    let (by, since) = (caller.principal.as_str().to_owned(), format_time(Timestamp::now()));
+    let by = caller.principal.as_str().to_owned();
+    let since = format_time(Timestamp::now());
     let pause = AutomationPause { state: "paused".to_owned(), by, since };
     let is_paused = automation.details.contains_key(PAUSED);
     (!is_paused).then(|| set_detail(automation, PAUSED.to_owned(), LogIndex::default(), &pause))

@@ -135,14 +135,15 @@ impl Findings {
         }
         for (setting, written) in &consumers.settings {
             let reference = OutputRef::parse(written, |name| new.specs.iter().any(|spec| spec.name == name));
-            let (before, after) =
-                (of_columns(old.classes, reference.output), of_columns(new.classes, reference.output));
+            let before = of_columns(old.classes, reference.output);
+            let after = of_columns(new.classes, reference.output);
             match (reference.element, reference.column(after)) {
                 (Some(Element::Position(_)), Ok(Some(column))) => {
                     if let Some(class) = before.get(column)
                         && has_moved(before, after, column)
                     {
-                        let (name, label) = (by_class(reference.output, class), new.label);
+                        let name = by_class(reference.output, class);
+                        let label = new.label;
                         self.wrong.push(format!(
                             "{setting} is {written}, and {label} has the class '{class}' in another column; set it to {name}"
                         ));
@@ -159,7 +160,8 @@ impl Findings {
             && (0..listed_classes.len()).any(|column| has_moved(listed_classes, &matrix.classes, column))
             && matrix.classes != of_columns(old.classes, &matrix.output)
         {
-            let (label, own) = (new.label, listed(&matrix.classes));
+            let label = new.label;
+            let own = listed(&matrix.classes);
             self.wrong.push(format!(
                 "{label} has the classes {own}, and quality.classes has another order; leave that setting out"
             ));
@@ -191,15 +193,18 @@ impl Findings {
                     && !pick.is_by_name
                     && are_numbered(&after.classes) =>
                 {
-                    let (from, to) = (before.width, after.width);
+                    let from = before.width;
+                    let to = after.width;
                     self.warnings.push(format!("output '{output}' is picked by its position among {from} columns in {old}, and {to} in {new}"));
                 }
                 _ => {}
             },
             (None, None) if !before.classes.is_empty() && !after.classes.is_empty() => {
-                let (from, to) = (&before.classes, &after.classes);
+                let from = &before.classes;
+                let to = &after.classes;
                 if from.len() != to.len() || !from.iter().zip(to).all(|(one, other)| is_same(one, other)) {
-                    let (from, to) = (listed(from), listed(to));
+                    let from = listed(from);
+                    let to = listed(to);
                     self.warnings.push(format!(
                         "output '{output}' has the classes {from} in {old}, and {to} in {new}"
                     ));
@@ -216,7 +221,8 @@ impl Findings {
     }
 
     fn compare_columns(&mut self, old: Outputs<'_>, new: Outputs<'_>, jobs: &[String]) {
-        let (before, after) = (old.columns(), new.columns());
+        let before = old.columns();
+        let after = new.columns();
         let only_in = |these: &[String], others: &[String]| {
             Vec::from_iter(these.iter().filter(|it| !others.contains(it)).cloned())
         };
@@ -261,7 +267,9 @@ mod tests {
             let classes = Vec::from_iter(list.split(',').map(str::to_owned));
             let pick =
                 is_by_name.map(|is_by_name| Pick { column: 0, class: Some(classes[0].clone()), is_by_name });
-            let (output, source, width) = ("p".to_owned(), "own".to_owned(), classes.len() as u32);
+            let output = "p".to_owned();
+            let source = "own".to_owned();
+            let width = classes.len() as u32;
             [OutputClasses {
                 output,
                 source,

@@ -59,7 +59,8 @@ pub(super) fn own(
     };
     let filter = RecordFilter { model: request.model.clone(), decision, limit: limit(request) };
     let mut records = running.inference.decision_records(&filter);
-    let (state, mut redacted) = (running.consensus.applied().state, HashMap::new());
+    let state = running.consensus.applied().state;
+    let mut redacted = HashMap::new();
     for DecisionRecord { version, parameters, parameters_left_out, .. } in &mut records {
         let model = &version.key.model;
         let redacted =
@@ -77,7 +78,8 @@ fn limit(request: &ListDecisionsRequest) -> usize {
 
 fn record_wire(record: DecisionRecord) -> DecisionRecordWire {
     let version = &record.version;
-    let (rollout, arm) = (record.rollout.as_ref(), record.arm_name());
+    let rollout = record.rollout.as_ref();
+    let arm = record.arm_name();
     DecisionRecordWire {
         rollout: rollout.map_or_else(String::new, |rollout| rollout.name.to_string()),
         arm: arm.unwrap_or_default().to_owned(),

@@ -85,20 +85,20 @@ impl Deploy for Deployer {
             let live = model.and_then(|model| state.favoured_version(model));
             let code = if version.code { Ok(()) } else { Err(CodeForbidden::OfAutomation) };
             let caller = AdminService::new(node.clone()).caller(&request_by(by, ())).map_err(step_error)?;
-            let (caller, mut options) = (Caller { timeout, code, ..caller }, None);
+            let caller = Caller { timeout, code, ..caller };
+            let mut options = None;
             if let Some((model, live)) = model.zip(live.as_ref())
                 && let Some(all) = options_of(live, &running.artifacts, timeout).await?
             {
                 options = Box::pin(confirmed(&node, &caller, model, live, all, &version)).await?;
             }
-            let (files, scratch) = (version.files.to_owned(), version.scratch.to_owned());
+            let files = version.files.to_owned();
+            let scratch = version.scratch.to_owned();
             let package = tokio::task::spawn_blocking(move || pack(&files, &scratch, options.as_ref())).await;
             let package = package.map_err(StepError::permanent)??;
 
-            let (state, settings) = (
-                running.consensus.applied().state,
-                live.as_ref().map(|live| live.settings).unwrap_or_default(),
-            );
+            let state = running.consensus.applied().state;
+            let settings = live.as_ref().map(|live| live.settings).unwrap_or_default();
             // The push replaces or retries a version that could not be loaded.
             let versions: Vec<&Arc<Version>> = match state.models.get(version.model.as_str()) {
                 Some(model) => {
@@ -166,7 +166,8 @@ impl Deploy for Deployer {
         let start = async move {
             let version =
                 |version: &VersionChoice| version.as_ref().map(ToString::to_string).unwrap_or_default();
-            let (name, spec) = (name.to_string(), Some(spec_to_wire(plan, version)));
+            let name = name.to_string();
+            let spec = Some(spec_to_wire(plan, version));
             let request = StartRolloutRequest { name, spec, again, request_id: String::new() };
             let service = AdminService::new(self.node()?);
             let started = Rollouts::start_rollout(&service, request_by(by, request)).await;
@@ -224,9 +225,11 @@ async fn confirmed(
         return Ok(Some(options));
     }
     let scratch = tempfile::tempdir_in(version.scratch).map_err(StepError::permanent)?;
-    let (fetched, folder) = (version.files.to_owned(), scratch.path().to_owned());
+    let fetched = version.files.to_owned();
+    let folder = scratch.path().to_owned();
     let bare = tokio::task::spawn_blocking(move || {
-        let (package, file) = (pack(&fetched, &folder, None)?, folder.join("bare"));
+        let package = pack(&fetched, &folder, None)?;
+        let file = folder.join("bare");
         write(&package, &mut File::create(&file).map_err(StepError::permanent)?)
             .map_err(StepError::permanent)?;
         Ok::<_, StepError>(file)
@@ -269,7 +272,8 @@ fn pack(fetched: &Path, scratch: &Path, options: Option<&LiveOptions>) -> Result
     let mut is_tar = path.is_file() && bundle::is_bundle(&path).map_err(StepError::permanent)?;
     if is_tar && options.is_some() {
         bundle::unpack(&path, scratch).map_err(StepError::permanent)?;
-        (path, is_tar) = (scratch.to_owned(), false);
+        path = scratch.to_owned();
+        is_tar = false;
     }
     // The options of a folder decide which of its files are packed.
     let options_folder = if path.is_dir() { path.as_path() } else { scratch };
@@ -286,8 +290,8 @@ fn pack(fetched: &Path, scratch: &Path, options: Option<&LiveOptions>) -> Result
         contents.add(OPTIONS_FILE, &options_folder.join(OPTIONS_FILE));
     }
     let contents = contents.filter(|contents| contents.single_file() != Some(path.as_path()));
-    let (package, mut hasher) =
-        (Package { path, contents, kind, sha256: String::new(), has_additions }, Sha256::new());
+    let package = Package { path, contents, kind, sha256: String::new(), has_additions };
+    let mut hasher = Sha256::new();
     write(&package, &mut hasher).map_err(StepError::permanent)?;
     Ok(Package { sha256: hex::encode(hasher.finalize()), ..package })
 }

@@ -82,7 +82,8 @@ pub(super) async fn compare(
 fn reference(state: &State, request: &DriftRequest) -> Result<DriftReference, Status> {
     let model = named(state, &request.model)?;
     let version = version_of(state, model, &request.version)?;
-    let (name, label) = (model.name.to_string(), version.label.to_string());
+    let name = model.name.to_string();
+    let label = version.label.to_string();
     let reference = match request.reference_json.as_str() {
         "" => DriftReference::of_version(state, model, &version).map(|(_, stored)| stored).ok_or_else(|| {
             Status::not_found(format!(

@@ -420,7 +420,8 @@ mod tests {
 
     fn cluster_and_members() -> Vec<(Event, &'static str)> {
         let node_id = NodeId::new(1_003);
-        let (labels, max_feature_level) = (BTreeMap::new(), FeatureLevel::new(9));
+        let labels = BTreeMap::new();
+        let max_feature_level = FeatureLevel::new(9);
         let member = |event, words| (Event::Member(event), words);
         let joined = MemberEvent::NodeJoined {
             node_id,
@@ -457,7 +458,8 @@ mod tests {
     }
 
     fn models() -> Vec<(Event, &'static str)> {
-        let (model, ordinal) = ("eta".parse::<starling_domain::ModelName>().unwrap(), Ordinal::new(5));
+        let model = "eta".parse::<starling_domain::ModelName>().unwrap();
+        let ordinal = Ordinal::new(5);
         let of = |event, words| (Event::Model(event), words);
         let registered = ModelEvent::VersionRegistered {
             model: model.clone(),
@@ -499,7 +501,8 @@ mod tests {
         let of = |event, words| (Event::Route(event), words);
         let fence = |event, words| (Event::Route(RouteEvent::Fence(event)), words);
         let waits_for = vec![PendingNode { node: NodeId::new(1_003), why: "v5 is not loaded".to_owned() }];
-        let (all, witnesses) = (weights(&[(5, 1_000_000)]), Witnesses::default());
+        let all = weights(&[(5, 1_000_000)]);
+        let witnesses = Witnesses::default();
         vec![
             of(RouteEvent::RouteSet { model: model(), weights: all.clone() }, "eta: v5 gets 100%, before v4"),
             of(
@@ -537,8 +540,10 @@ mod tests {
     fn rollouts() -> Vec<(Event, &'static str)> {
         let name = || "eta-v5".parse().unwrap();
         let of = |event, words| (Event::Rollout(event), words);
-        let (half, all) = (|| weights(&[(4, 500_000), (5, 500_000)]), || weights(&[(4, 1_000_000)]));
-        let (why, evidence) = (|| "too slow".to_owned(), Vec::new);
+        let half = || weights(&[(4, 500_000), (5, 500_000)]);
+        let all = || weights(&[(4, 1_000_000)]);
+        let why = || "too slow".to_owned();
+        let evidence = Vec::new;
         let strategy = Strategy::Canary { to: Ordinal::new(5), steps: Vec::new() };
         let spec = RolloutSpec::new("eta".parse().unwrap(), Ordinal::new(4), strategy);
         let feedback = RolloutEvent::FeedbackRecorded {
@@ -665,7 +670,8 @@ mod tests {
 
     #[test]
     fn every_kind_of_event_has_words() {
-        let (before, label) = (weights(&[(4, 1_000_000)]), |ordinal: Ordinal| format!("v{ordinal}"));
+        let before = weights(&[(4, 1_000_000)]);
+        let label = |ordinal: Ordinal| format!("v{ordinal}");
         let all = [cluster_and_members(), models(), routes(), rollouts(), resources()].concat();
         for (event, expected) in &all {
             assert_eq!(describe(event, Some(&before), &label), *expected);

@@ -69,7 +69,8 @@ async fn send_history(
 ) -> Result<(), Status> {
     let running = node.running()?;
     let mut applied = running.consensus.watch_applied();
-    let (mut from, mut routes) = (request.from_index, Routes::default());
+    let mut from = request.from_index;
+    let mut routes = Routes::default();
     loop {
         let state = Arc::clone(&applied.borrow_and_update().state);
         let HistoryPage { records, lost } = page(running, EventFilter::All, from, PAGE, timeout).await?;
@@ -111,18 +112,23 @@ async fn send_newest(
     timeout: Duration,
     sender: &mpsc::Sender<Result<EventRecord, Status>>,
 ) -> Result<(), Status> {
-    let (running, began) = (node.running()?, Instant::now());
+    let running = node.running()?;
+    let began = Instant::now();
     let state = running.consensus.applied().state;
     let limit = (request.newest as usize).min(NEWEST_MAX);
     let first = if request.before_index == 0 { u64::MAX } else { request.before_index };
     let oldest = LogIndex::new(request.from_index);
-    let (mut found, mut next) = (Vec::new(), Some(LogIndex::new(first)));
-    let (mut told, mut failure) = (Vec::new(), None);
+    let mut found = Vec::new();
+    let mut next = Some(LogIndex::new(first));
+    let mut told = Vec::new();
+    let mut failure = None;
     while let Some(before) = next
         && found.len() < limit
         && began.elapsed() < timeout
     {
-        let (state, request, models) = (Arc::clone(&state), request.clone(), models.clone());
+        let state = Arc::clone(&state);
+        let request = request.clone();
+        let models = models.clone();
         let is_wanted = move |record: &HistoryRecord| {
             let is_visible = || {
                 models.are_all()
@@ -219,13 +225,15 @@ impl Routes {
             .filter(|event| matches!(event, Event::Route(_)) && new_weights(event).is_some());
         let mut missing: BTreeSet<String> =
             changed.filter_map(|event| model_of(event, state)).map(str::to_owned).collect();
-        let (mut routes, mut next) = (Self::default(), found.last().map(|oldest| oldest.log_index));
+        let mut routes = Self::default();
+        let mut next = found.last().map(|oldest| oldest.log_index);
         for _ in 0..FILES_BEFORE_MAX {
             if missing.is_empty() {
                 break;
             }
             let Some(before) = next else { break };
-            let (past, models) = (Arc::clone(state), missing.clone());
+            let past = Arc::clone(state);
+            let models = missing.clone();
             let is_wanted = move |record: &HistoryRecord| {
                 new_weights(&record.event).is_some()
                     && model_of(&record.event, &past).is_some_and(|model| models.contains(model))
@@ -306,7 +314,9 @@ mod tests {
             ("", "local", "", false),
             ("", "", "Route", false),
         ] {
-            let (about, principal, kind) = (about.to_owned(), principal.to_owned(), kind.to_owned());
+            let about = about.to_owned();
+            let principal = principal.to_owned();
+            let kind = kind.to_owned();
             let request = EventsRequest { about, principal, kind, ..EventsRequest::default() };
             assert_eq!(is_wanted(&record, &request, &State::default()), expected, "{request:?}");
         }

@@ -95,7 +95,8 @@ async fn of_key(
             request.model
         ))
     })?;
-    let (parameters, metadata) = (parameters(&request.parameters), metadata(&request.metadata)?);
+    let parameters = parameters(&request.parameters);
+    let metadata = metadata(&request.metadata)?;
     let attributes = Attributes { parameters: Some(&parameters), metadata: Some(&metadata) };
     explain_key(&model, &request.key, attributes).map_err(|error| refusal(&error))
 }

@@ -39,7 +39,8 @@ pub(super) async fn of_decision(
     request: DecisionFactorsRequest,
     caller: Caller,
 ) -> Result<DecisionFactorsResponse, Status> {
-    let (running, decision) = (node.running()?, request.decision.parse::<Decision>().map_err(invalid)?);
+    let running = node.running()?;
+    let decision = request.decision.parse::<Decision>().map_err(invalid)?;
     let state = running.consensus.applied().state;
     let model = state.models.iter().find(|model| model.id == decision.model_id);
     let model = model.ok_or_else(|| Status::not_found("the model of this decision was deleted"))?;
@@ -102,7 +103,8 @@ pub(super) async fn of_model(
         let (asked, count) = asked_again(&rows, &state, model, &version).await?;
         let AnswerFactors { background, without, rows } =
             explained(&node, model, &version, background, asked, usize::MAX, 0).await?;
-        let (label, means) = (version.label.to_string(), means(&rows));
+        let label = version.label.to_string();
+        let means = means(&rows);
         answer.versions.push(OfVersion { label, background, rows: count, means, without });
     }
     Ok(answer)
@@ -183,7 +185,8 @@ async fn asked_again(
 
 /// Returns the file or folder of a version on this node, and fetches it first if needed.
 pub(super) async fn local_model(node: &Node, version: &Version) -> Result<PathBuf, Status> {
-    let (artifacts, digest) = (node.running()?.artifacts.clone(), version.digest);
+    let artifacts = node.running()?.artifacts.clone();
+    let digest = version.digest;
     let file = artifacts.ensure_local(digest, version.size_bytes, node.settings.load_timeout).await;
     let file = file.map_err(|error| artifact_status(&error))?;
     let model = tokio::task::spawn_blocking(move || {
@@ -215,7 +218,8 @@ async fn explained(
     top: usize,
     seed: u64,
 ) -> Result<AnswerFactors, Status> {
-    let (model, python) = (local_model(node, version).await?, python_on_cpu(node, version));
+    let model = local_model(node, version).await?;
+    let python = python_on_cpu(node, version);
     let VersionBackground { factors, sha256, inputs } = background;
     let task = ExplainTask {
         remote: super::remotes::access(node, of.name.as_str(), &model),

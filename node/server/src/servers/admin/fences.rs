@@ -47,7 +47,8 @@ pub(super) async fn write_route(
     } else {
         None
     };
-    let (accepted, running) = (write_until_in_force(node, caller, write).await?, node.running()?);
+    let accepted = write_until_in_force(node, caller, write).await?;
+    let running = node.running()?;
     let shortage = weighted.and_then(|model| {
         let route = running.consensus.applied().state.routes.get(model.as_str())?.clone();
         super::push::lack_of_memory(running, model.as_str(), |ordinal| route.names(ordinal))

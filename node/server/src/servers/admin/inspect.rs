@@ -156,7 +156,8 @@ fn remove_facts(folder: &Path) -> io::Result<()> {
 
 /// Golden samples go too, because they have the names that the option gives.
 fn remove_option(folder: &Path, key: OptionKey) -> io::Result<()> {
-    let (golden, path) = (folder.join(GOLDEN_FOLDER), folder.join(OPTIONS_FILE));
+    let golden = folder.join(GOLDEN_FOLDER);
+    let path = folder.join(OPTIONS_FILE);
     if golden.exists() {
         fs::remove_dir_all(golden)?;
     }

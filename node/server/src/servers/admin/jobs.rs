@@ -68,7 +68,8 @@ pub(super) async fn start(
     let request = RunRequest { time: time.as_deref(), run_id: run_id.as_deref() };
     let decide = |resource: &Resource, state: &State| {
         // Older nodes would drop the new fields of the run.
-        let (needed, current) = (TOGETHER_SINCE, state.cluster.feature_level);
+        let needed = TOGETHER_SINCE;
+        let current = state.cluster.feature_level;
         if current < needed {
             return Err(propose_status(&Rejection::FeatureNotEnabled { needed, current }.into()));
         }
@@ -81,7 +82,8 @@ pub(super) async fn start(
             StartError::Conflict(why) => Status::failed_precondition(why),
             StartError::Full(why) => Status::resource_exhausted(why),
         })?;
-        let (joined, warning) = (start.updates.is_empty(), start.warning.unwrap_or_default());
+        let joined = start.updates.is_empty();
+        let warning = start.warning.unwrap_or_default();
         let command = (!joined).then(|| start::command(start.updates, resource, state));
         Ok((StartJobRunResponse { run: start.id, joined, warning }, command))
     };
@@ -132,7 +134,8 @@ async fn change<T>(
     mut request_id: &str,
     decide: impl Fn(&Resource, &State) -> Result<(T, Option<ResourceCommand>), Status>,
 ) -> Result<(T, u64), Status> {
-    let (key, _turn) = (resources::key(Job::NAME, name)?, TURN.lock().await);
+    let key = resources::key(Job::NAME, name)?;
+    let _turn = TURN.lock().await;
     for _ in 0..PASSES_MAX {
         let applied = lists::state(node.running()?, false, caller.timeout / 2).await?;
         let job = resources::find(&applied.state, &key)?;

@@ -74,10 +74,10 @@ pub(super) async fn models(
     let unfit = rollback::unfit_targets(running, &applied.state, named.as_slice()).await;
     let targets =
         Vec::from_iter(models.iter().filter_map(|model| rollback::target_id(&applied.state, model)));
-    let (reports, live) =
-        (rollback::reports_on(running, &targets, caller.timeout).await, rollback::live_nodes(running));
-    let (healthy, view) =
-        (running.peers.health().borrow().healthy.clone(), running.inference.readiness_view());
+    let reports = rollback::reports_on(running, &targets, caller.timeout).await;
+    let live = rollback::live_nodes(running);
+    let healthy = running.peers.health().borrow().healthy.clone();
+    let view = running.inference.readiness_view();
     let absences = absences(&applied.state, &healthy, &view);
     let outlook = Outlook::new(&applied.state, &live, &view).with_reports(&reports);
     let models = models
@@ -121,9 +121,10 @@ pub(super) async fn versions(
 ) -> Result<ListVersionsResponse, Status> {
     let running = node.running()?;
     let applied = state(running, request.stale, caller.timeout).await?;
-    let (healthy, view) =
-        (running.peers.health().borrow().healthy.clone(), running.inference.readiness_view());
-    let (absences, mut versions) = (absences(&applied.state, &healthy, &view), Vec::new());
+    let healthy = running.peers.health().borrow().healthy.clone();
+    let view = running.inference.readiness_view();
+    let absences = absences(&applied.state, &healthy, &view);
+    let mut versions = Vec::new();
     for model in selected(&applied.state, &request.model, &caller.models)? {
         versions.extend(versions_wire(running, model, absences(model)));
     }
@@ -154,12 +155,16 @@ pub(super) async fn routes(
         .map_err(|error| infer_status(&error))?;
     routes.retain(|route| theirs.have(&route.model));
     for wire in &mut routes {
-        let (model, route) = (applied.state.models.get(&wire.model), applied.state.routes.get(&wire.model));
+        let model = applied.state.models.get(&wire.model);
+        let route = applied.state.routes.get(&wire.model);
         if let Some((model, route)) = model.zip(route) {
             // The routing table follows the log with a delay, so only the state makes this read linearizable.
             let RouteWire { epoch, weights, rules, shadows, fence, .. } = route_out::route(model, route);
-            (wire.epoch, wire.weights) = (epoch, weights);
-            (wire.rules, wire.shadows, wire.fence) = (rules, shadows, fence);
+            wire.epoch = epoch;
+            wire.weights = weights;
+            wire.rules = rules;
+            wire.shadows = shadows;
+            wire.fence = fence;
         }
         wire.owner = owner(&applied.state, &wire.model);
     }

@@ -61,7 +61,8 @@ async fn send(
     marks_end: bool,
     sender: &Sender<Result<LogsResponse, Status>>,
 ) -> Result<(), Status> {
-    let (lines, level) = (newest_lines(), wanted_level(&request.level)?);
+    let lines = newest_lines();
+    let level = wanted_level(&request.level)?;
     let mut added = lines.watch();
     let mut next = 0;
     let mut is_first = true;
@@ -128,7 +129,8 @@ async fn send_merged(
     };
     let of_each = LogsRequest { lines: if models.are_all() { request.lines } else { 0 }, ..request.clone() };
     let opened = join_all(nodes.iter().copied().map(|node_id| open(node, node_id, of_each.clone()))).await;
-    let (mut kept, mut coming) = (Vec::new(), Vec::new());
+    let mut kept = Vec::new();
+    let mut coming = Vec::new();
     for (node_id, opened) in nodes.iter().zip(opened) {
         match opened {
             Ok((lines, further)) => {

@@ -75,8 +75,8 @@ pub(super) async fn check_put(
     let name = key.name.as_str();
     match key.kind.as_str() {
         Lookup::NAME => {
-            let (lookup, state) =
-                (spec::<Lookup>(document)?, lists::state(running, false, timeout).await?.state);
+            let lookup = spec::<Lookup>(document)?;
+            let state = lists::state(running, false, timeout).await?.state;
             let conflict =
                 |(model, inputs): (String, Inputs)| Some((inputs.conflict_with(name, &lookup)?, model));
             match models_using(&state, name).into_iter().find_map(conflict) {
@@ -85,8 +85,8 @@ pub(super) async fn check_put(
             }
         }
         Inputs::NAME => {
-            let (inputs, state) =
-                (spec::<Inputs>(document)?, lists::state(running, false, timeout).await?.state);
+            let inputs = spec::<Inputs>(document)?;
+            let state = lists::state(running, false, timeout).await?.state;
             // A dry run has not written the lookups of the same manifests.
             if !is_dry_run {
                 require_lookups(&inputs, &state)?;

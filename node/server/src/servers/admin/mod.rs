@@ -260,7 +260,8 @@ impl AdminService {
     }
 
     async fn delete_version(&self, caller: Caller, request: DeleteVersionRequest) -> Result<WriteResponse> {
-        let (node, write) = (self.node.clone(), writes::delete_version(request)?);
+        let node = self.node.clone();
+        let write = writes::delete_version(request)?;
         self.on_control(self.time_to_write(&caller), async move {
             new_inputs::check_deletion(node.running()?, &caller, &write.command).await?;
             Ok(writes::answer(&writes::propose(&node, &caller, write).await?))
@@ -269,7 +270,8 @@ impl AdminService {
     }
 
     async fn set_route(&self, caller: Caller, request: SetRouteRequest) -> Result<WriteResponse> {
-        let (force, allows_unavailable) = (request.force, request.allow_unavailable);
+        let force = request.force;
+        let allows_unavailable = request.allow_unavailable;
         let write =
             writes::AdminWrite { allows_unavailable, ignores_callers: force, ..writes::set_route(request)? };
         self.write_route(caller, write, force).await
@@ -463,7 +465,8 @@ impl AdminService {
         let asked = starling_headers::grpc_timeout(request.metadata().as_ref())
             .map_err(|error| infer_status(&error))?;
         let timeout = asked.map_or(quality::TIMEOUT_MAX, |asked| asked.min(quality::TIMEOUT_MAX));
-        let (node, request) = (self.node.clone(), request.into_inner());
+        let node = self.node.clone();
+        let request = request.into_inner();
         let measure = async move { quality::report(&node, request).await };
         self.on_control(timeout, measure).await.map(Response::new)
     }

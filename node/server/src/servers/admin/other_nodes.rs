@@ -83,7 +83,8 @@ where
     let others = others(running);
     let asked = others.iter().copied().map(|node_id| ask_one(running, node_id, timeout, &ask));
     let asked = join_all(asked).await;
-    let (mut answers, mut silent) = (vec![own], Vec::new());
+    let mut answers = vec![own];
+    let mut silent = Vec::new();
     for (node_id, answer) in others.iter().zip(asked) {
         match answer {
             Ok(answer) => answers.push(answer),

@@ -86,7 +86,8 @@ async fn survey(
         .map(|name| lists::selected(&state, name, models))
         .transpose()?
         .and_then(|it| it.first().map(|model| &***model));
-    let (live, timeout) = (live(running), LEADER_TIMEOUT.min(timeout / 2));
+    let live = live(running);
+    let timeout = LEADER_TIMEOUT.min(timeout / 2);
     let evaluate = |reports: &[NodeReport]| {
         with_context_of(running, &state, &live, reports, (models, only), |mut context| findings(&mut context))
     };
@@ -106,7 +107,8 @@ async fn survey(
         findings.extend(other_cluster(running).await);
     }
     if let Err(error) = &reports {
-        let (why, command) = (format!("no data: {error}"), "starling cluster status".to_owned());
+        let why = format!("no data: {error}");
+        let command = "starling cluster status".to_owned();
         findings.push(Problem::new("requestRate", ObjectRef::Traffic, why, command));
     }
     let leader_unix_us = running.consensus.status().leader.and_then(|leader| clock_of(leader, heard));
@@ -161,7 +163,8 @@ async fn lost_targets(
 ) -> Vec<Problem> {
     let models = wanted_models(state, wanted);
     let unfit = rollback::unfit_targets(running, state, &models).await;
-    let (live, view) = (rollback::live_nodes(running), running.inference.readiness_view());
+    let live = rollback::live_nodes(running);
+    let view = running.inference.readiness_view();
     let outlook = Outlook::new(state, &live, &view).with_reports(reports);
     models.into_iter().filter_map(|model| rollback::finding(&outlook, model, &unfit)).collect()
 }

@@ -140,7 +140,8 @@ async fn keep_origin(
     let has_older_node = state.members.iter().any(|member| member.max_feature_level < FINGERPRINTS_SINCE);
     let origin = if has_older_node { Origin::new(origin.address(), origin.run.clone(), "") } else { origin };
     let command = ModelCommand::SetOrigin { model, ordinal: Ordinal::new(pushed.ordinal), origin };
-    let (principal, request_id) = (&caller.principal, RequestId::new(Uuid::now_v7()));
+    let principal = &caller.principal;
+    let request_id = RequestId::new(Uuid::now_v7());
     let proposed = running.consensus.propose(principal, request_id, Command::Model(command), caller.timeout);
     let refused = proposed.await.err()?;
     Some(format!("where it came from is not kept: {refused}"))
@@ -177,12 +178,14 @@ async fn keep_size(
 ) -> Option<String> {
     // A model of ONNX Runtime counts with the size of its files.
     process_bytes.or(native_bytes)?;
-    let (model, ordinal) = (pushed.model.parse().ok()?, Ordinal::new(pushed.ordinal));
+    let model = pushed.model.parse().ok()?;
+    let ordinal = Ordinal::new(pushed.ordinal);
     // With `SetMemory`, nodes may refuse a version for its size. That must not begin because a push was repeated.
     let is_binding =
         pushed.changed && running.consensus.applied().state.cluster.feature_level >= MEMORY_RANKS_SINCE;
     let command = Command::Model(if is_binding {
-        let (process_bytes, shared_bytes) = (process_bytes.unwrap_or(0), native_bytes.unwrap_or(0));
+        let process_bytes = process_bytes.unwrap_or(0);
+        let shared_bytes = native_bytes.unwrap_or(0);
         ModelCommand::SetMemory { model, ordinal, process_bytes, shared_bytes }
     } else {
         ModelCommand::SetSize { model, ordinal, process_bytes: process_bytes? }
@@ -201,7 +204,8 @@ pub(super) fn lack_of_memory(
     model: &str,
     is_wanted: impl Fn(Ordinal) -> bool,
 ) -> Option<String> {
-    let (state, available) = (running.consensus.applied().state, running.peers.health().borrow().available());
+    let state = running.consensus.applied().state;
+    let available = running.peers.health().borrow().available();
     let assignments = Assignments::new(&state, &candidates(&state, &available));
     let mut shortages = assignments.shortages().iter();
     shortages.find(|it| it.model.as_str() == model && is_wanted(it.ordinal)).map(ToString::to_string)
@@ -307,7 +311,8 @@ pub(super) async fn inspect(
     // The cluster's own level follows a moment after a node has started.
     let levels = |state: &State| state.members.iter().map(|member| member.max_feature_level).min();
     let readable = levels(&running.consensus.applied().state).unwrap_or_default();
-    let (onnx, code) = (node.onnx.clone().for_cluster_at(readable).for_model(model), caller.code);
+    let onnx = node.onnx.clone().for_cluster_at(readable).for_model(model);
+    let code = caller.code;
     let check = move |kind: &ModelKind| pushed_kind::check(kind, &settings, code, readable);
     let inspected = tokio::task::spawn_blocking(move || {
         inspect_unpacked(&onnx, &artifacts, &file, &settings, check, prepare)

@@ -16,7 +16,8 @@ pub(super) fn check(
     code: CodePermission,
     readable: FeatureLevel,
 ) -> Result<(), Status> {
-    let (needed, is_code) = (OTHER_ENGINES_SINCE, kind.needs_python());
+    let needed = OTHER_ENGINES_SINCE;
+    let is_code = kind.needs_python();
     if is_code {
         code.map_err(|reason| {
             let what = "cannot push a Python model, whose code can do whatever the node's user can:";
@@ -53,7 +54,8 @@ mod tests {
 
     #[test]
     fn python_takes_the_right_to_push_code_and_nodes_that_know_it() {
-        let (old, new) = (FeatureLevel::new(9), FeatureLevel::new(10));
+        let old = FeatureLevel::new(9);
+        let new = FeatureLevel::new(10);
         let plain = VersionSettings::default();
         let limited = VersionSettings { max_memory_bytes: Some(1 << 30), ..plain };
         let nobody = Err(CodeForbidden::NoToken);

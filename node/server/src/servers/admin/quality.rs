@@ -81,7 +81,8 @@ pub(super) async fn measure_for_test(
     reports: &mut [NodeReport],
 ) -> Result<(), Status> {
     let Some(window) = condition.quality_window() else { return Ok(()) };
-    let (signals, mut results) = (BTreeSet::from([condition.signal]), Vec::<MeasuredQuality>::new());
+    let signals = BTreeSet::from([condition.signal]);
+    let mut results = Vec::<MeasuredQuality>::new();
     let covered: Vec<(u64, String)> = state
         .models
         .iter()
@@ -151,7 +152,8 @@ pub(super) async fn measure_here(
     request: MeasureQualityRequest,
 ) -> Result<QualityResponse, Status> {
     let confidence = if request.for_alerts { Confidence::Alerts } else { Confidence::Report };
-    let (request, state) = (request.request.unwrap_or_default(), recent_state(node.running()?).await);
+    let request = request.request.unwrap_or_default();
+    let state = recent_state(node.running()?).await;
     let quality = quality_of(&state, &request.model)?;
     match quality.unreadable_address(&places(node)) {
         Some(address) => Err(Status::permission_denied(not_allowed(&address))),

@@ -100,7 +100,9 @@ async fn change_before(
     let mut next = Some(index_after(running, WallTime::from_unix_micros(times.end)).await?);
     for _ in 0..FILES_MAX {
         let Some(before) = next else { break };
-        let (past, thing, times) = (Arc::clone(state), thing.to_owned(), times.clone());
+        let past = Arc::clone(state);
+        let thing = thing.to_owned();
+        let times = times.clone();
         let is_wanted = move |record: &HistoryRecord| {
             times.contains(&record.wall_time.as_unix_micros())
                 && is_change(&record.event)
@@ -109,7 +111,9 @@ async fn change_before(
         let older = page_back(running, LogIndex::default()..before, 1, Duration::ZERO, is_wanted).await?;
         let newest = older.records.get(..1).unwrap_or_default();
         if let Some(event) = to_wire_reversed(running, state, newest).await?.pop() {
-            let (log_index, unix_us, words) = (event.log_index, event.wall_time_us, event.words);
+            let log_index = event.log_index;
+            let unix_us = event.wall_time_us;
+            let words = event.words;
             return Ok(Some(Change { log_index, unix_us, words }));
         }
         next = older.before;

@@ -37,7 +37,8 @@ pub(super) async fn call(node: &Node, request: CallRemoteRequest) -> Result<Call
         .try_acquire()
         .map_err(|_| Status::resource_exhausted("too many calls of services are under way"))?;
     let call = move || {
-        let (_turn, stop) = (turn, RunStop::new().map_err(|error| Status::internal(error.to_string()))?);
+        let _turn = turn;
+        let stop = RunStop::new().map_err(|error| Status::internal(error.to_string()))?;
         let call = RemoteCall {
             inputs: &inputs,
             expected: &expected,

@@ -46,8 +46,10 @@ pub(super) async fn remove(
     caller: Caller,
     request: RemoveNodeRequest,
 ) -> Result<WriteResponse, Status> {
-    let (member, request_id) = (NodeId::new(request.node_id), request_id(&request.request_id)?);
-    let (key, deadline) = ((request_id, member), tokio::time::Instant::now() + caller.timeout * 19 / 20);
+    let member = NodeId::new(request.node_id);
+    let request_id = request_id(&request.request_id)?;
+    let key = (request_id, member);
+    let deadline = tokio::time::Instant::now() + caller.timeout * 19 / 20;
     if !caller.models.are_all() {
         caller.models.check("")?;
     }
@@ -55,7 +57,8 @@ pub(super) async fn remove(
         // A node must not stop serving for a removal that will be refused.
         let applied = node.running()?.consensus.linearize(caller.timeout * 9 / 10).await;
         let state = applied.map_err(|error| read_status(&error))?.state;
-        let (needed, current) = (HANDOVER_SINCE, state.cluster.feature_level);
+        let needed = HANDOVER_SINCE;
+        let current = state.cluster.feature_level;
         let refuse = |rejection| propose_status(&ProposeError::Rejected(rejection));
         if state.members.was_removed(member) {
             let command = removal(&state, member, LoggedRows::Kept);

@@ -75,7 +75,8 @@ impl AdminService {
 
     async fn get_resource(&self, caller: Caller, request: GetResourceRequest) -> Result<Resource> {
         let Caller { timeout, models, .. } = caller;
-        let (node, GetResourceRequest { kind, name, stale }) = (self.node.clone(), request);
+        let node = self.node.clone();
+        let GetResourceRequest { kind, name, stale } = request;
         self.on_control(timeout, async move {
             let key = key(&kind, &name)?;
             let applied = lists::state(node.running()?, stale, timeout).await?;
@@ -160,7 +161,8 @@ impl AdminService {
 
     async fn test_contact(&self, caller: Caller, request: TestContactRequest) -> Result<TestContactResponse> {
         let Caller { timeout, .. } = caller;
-        let (node, name) = (self.node.clone(), request.name);
+        let node = self.node.clone();
+        let name = request.name;
         self.on_control(timeout, async move {
             let running = node.running()?;
             let applied = lists::state(running, false, timeout).await?;
@@ -180,7 +182,8 @@ impl AdminService {
 
     async fn test_alert(&self, caller: Caller, request: TestAlertRequest) -> Result<TestAlertResponse> {
         let Caller { timeout, models, role, .. } = caller;
-        let (node, document) = (self.node.clone(), request.document);
+        let node = self.node.clone();
+        let document = request.document;
         self.on_control(timeout, async move {
             let Document { text, .. } = Document::read(json(&document)?, KINDS).map_err(invalid)?;
             let condition = alerts::condition_of(&text).map_err(invalid)?;
@@ -243,7 +246,8 @@ async fn put(node: &Arc<Node>, caller: Caller, request: PutResourceRequest) -> R
         Some(revision) => Expected::Revision(LogIndex::new(revision)),
     };
     resource_permissions::check(&caller, &node.running()?.consensus.applied().state, &key, Some(&text))?;
-    let (kind, name) = (key.kind.to_string(), key.name.to_string());
+    let kind = key.kind.to_string();
+    let name = key.name.to_string();
     let running = node.running()?;
     if kind == Quality::NAME {
         quality::check(node, &name, &text, request.dry_run).await?;
@@ -274,7 +278,8 @@ async fn put(node: &Arc<Node>, caller: Caller, request: PutResourceRequest) -> R
     }
     let write = AdminWrite::new(&request.request_id, command)?;
     let accepted = writes::submit(node, &caller, write).await?;
-    let (changed, log_index) = (accepted.changed, accepted.log_index.get());
+    let changed = accepted.changed;
+    let log_index = accepted.log_index.get();
     Ok(PutResourceResponse { kind, name, changed, log_index, notice: notice() })
 }
 
@@ -310,7 +315,8 @@ fn json(document: &str) -> Result<serde_json::Value, Status> {
 
 /// Returns the events that the command would cause now. Refuses what a proposal would.
 async fn would_cause(node: &Node, caller: &Caller, command: &Command) -> Result<Vec<Event>> {
-    let (running, timeout) = (node.running()?, caller.timeout / 2);
+    let running = node.running()?;
+    let timeout = caller.timeout / 2;
     let readable = running.consensus.require_feature_level(command, timeout).await;
     readable.map_err(|error| propose_status(&error))?;
     let state = lists::state(running, false, timeout).await?.state;
@@ -353,7 +359,8 @@ fn one_page(
         0 => PAGE_LENGTH,
         wanted => wanted.min(PAGE_LENGTH),
     };
-    let (mut resources, mut bytes): (Vec<Resource>, usize) = (Vec::new(), 0);
+    let mut resources: Vec<Resource> = Vec::new();
+    let mut bytes: usize = 0;
     for declared in state.resources.of_kind(kind) {
         if declared.key.name.as_str() <= request.after.as_str() {
             continue;
@@ -408,7 +415,8 @@ async fn send_changes(
     sender: &Sender<Result<ResourceChange>>,
 ) -> Result<()> {
     let running = node.running()?;
-    let (mut applied, mut from) = (running.consensus.watch_applied(), request.after_index + 1);
+    let mut applied = running.consensus.watch_applied();
+    let mut from = request.after_index + 1;
     if request.since_unix_us > 0 {
         let since = starling_domain::WallTime::from_unix_micros(request.since_unix_us);
         from = from.max(super::pages::index_before(running, since).await?.get());
@@ -417,7 +425,8 @@ async fn send_changes(
         applied.mark_unchanged();
         let HistoryPage { records, lost } =
             page(running, EventFilter::Audit, from, EVENTS_PAGE, timeout).await?;
-        let (is_end, state) = (records.is_empty(), running.consensus.applied().state);
+        let is_end = records.is_empty();
+        let state = running.consensus.applied().state;
         let mut found = Vec::from_iter(lost.iter().map(|gap| lost_change(gap, &records)));
         from = lost.iter().map(|gap| gap.indexes.end).fold(from, u64::max);
         for record in records {
@@ -448,15 +457,19 @@ async fn send_newest(
     is_wanted: impl Fn(&ResourceKey) -> bool + Clone + Send + 'static,
     sender: &Sender<Result<ResourceChange>>,
 ) -> Result<()> {
-    let (running, began) = (node.running()?, Instant::now());
-    let (mut left, mut next) = (request.newest as usize, Some(LogIndex::new(u64::MAX)));
+    let running = node.running()?;
+    let began = Instant::now();
+    let mut left = request.newest as usize;
+    let mut next = Some(LogIndex::new(u64::MAX));
     while let Some(before) = next.filter(|before| left > 0 && before.get() > request.after_index + 1) {
         if began.elapsed() >= timeout {
             let reached = format!("{timeout:?} were enough to search back to log index {before}");
             return Err(Status::deadline_exceeded(reached));
         }
         let state = running.consensus.applied().state;
-        let (wanted, theirs, known) = (is_wanted.clone(), models.clone(), Arc::clone(&state));
+        let wanted = is_wanted.clone();
+        let theirs = models.clone();
+        let known = Arc::clone(&state);
         let has_any = move |record: &HistoryRecord| {
             !changes(record, Scope { state: &known, models: &theirs }, &wanted).is_empty()
         };

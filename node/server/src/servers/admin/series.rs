@@ -70,7 +70,8 @@ pub(super) async fn series(
         step_s: steps.step_s,
         ..PiecesRequest::default()
     };
-    let (reports, timeout) = (running.inference.reports(), PEERS_TIMEOUT.min(timeout / 2));
+    let reports = running.inference.reports();
+    let timeout = PEERS_TIMEOUT.min(timeout / 2);
     let members: Vec<NodeId> = state.members.iter().map(|member| member.node_id).collect();
     let nothing_named = || Status::invalid_argument("name a model, a node or a job");
     let (lines, missing) = match request.about {

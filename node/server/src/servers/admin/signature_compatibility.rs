@@ -68,7 +68,8 @@ pub(super) async fn check(
             let known = state.models.get(model.as_str()).zip(state.routes.get(model.as_str()));
             let Some((model, route)) = known else { return Ok(String::new()) };
             let Some(live) = live(model, route) else { return Ok(String::new()) };
-            let (schema, mut changes) = (RequestSchema::of(&state, model, None), Vec::new());
+            let schema = RequestSchema::of(&state, model, None);
+            let mut changes = Vec::new();
             let mut notice = String::new();
             for (index, shadow) in shadows.iter().enumerate() {
                 let Some(version) = model.version(&shadow.version) else { continue };
@@ -188,7 +189,8 @@ fn cutover_warnings(running: &RunningNode, state: &State, spec: &RolloutSpec<Ver
 /// Warns of a candidate that was rolled back before. A version that was only left for a newer one was not.
 fn undone_before(state: &State, spec: &RolloutSpec<VersionRef>) -> Option<String> {
     let model = state.models.get(spec.model.as_str())?;
-    let (candidate, stable) = (model.version(spec.candidate()?)?, model.version(&spec.from)?);
+    let candidate = model.version(spec.candidate()?)?;
+    let stable = model.version(&spec.from)?;
     let objection = model.objection(candidate)?;
     let loss = objection
         .traffic_loss()
@@ -288,7 +290,8 @@ pub(super) fn require_successor(
     candidate: &Version,
     level: FeatureLevel,
 ) -> Result<(), Status> {
-    let (old, new) = (&stable.signature, &candidate.signature);
+    let old = &stable.signature;
+    let new = &candidate.signature;
     if conflict_at(level, stable, candidate).is_none() {
         return Ok(());
     }

@@ -25,7 +25,8 @@ where
 {
     node.running()?;
     let (sender, receiver) = mpsc::channel(waiting_max);
-    let (sending, stopping) = (send(Arc::clone(node), sender.clone()), node.stopping.clone());
+    let sending = send(Arc::clone(node), sender.clone());
+    let stopping = node.stopping.clone();
     node.control.spawn(async move {
         let outcome = tokio::select! {
             outcome = sending => outcome,

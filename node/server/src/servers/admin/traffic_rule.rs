@@ -48,9 +48,11 @@ pub(super) async fn propose(
     if !write.allows_unavailable && !write.ignores_callers {
         check_callers(running, caller, &state, &write.command).await?;
     }
-    let (first, deadline) = (Arc::clone(&state), Instant::now() + node.settings.load_timeout);
+    let first = Arc::clone(&state);
+    let deadline = Instant::now() + node.settings.load_timeout;
     // The guards keep the versions loaded until the command is committed.
-    let (mut guards, mut tried) = (Vec::new(), BTreeSet::new());
+    let mut guards = Vec::new();
+    let mut tried = BTreeSet::new();
     loop {
         let change = if write.allows_unavailable { None } else { change_by(&state, &write.command) };
         // The log gives the reason for a command that it rejects.
@@ -60,7 +62,8 @@ pub(super) async fn propose(
         caller.models.check(model.name.as_str())?;
         let ids = Vec::from_iter(change.gaining.iter().map(|ordinal| id_of(&model, *ordinal)));
         let reports = reports_on(running, &ids, caller.timeout).await;
-        let (live, view) = (live_nodes(running), running.inference.readiness_view());
+        let live = live_nodes(running);
+        let view = running.inference.readiness_view();
         let (verdicts, is_unprotected) = {
             let outlook = Outlook::new(&state, &live, &view).with_reports(&reports);
             let judge = |ordinal: &Ordinal| (*ordinal, outlook.availability(&model, *ordinal, &change.freed));
@@ -151,15 +154,17 @@ async fn in_place(
     model: Arc<Model>,
     awaited: Vec<Ordinal>,
 ) -> Result<Accepted, Status> {
-    let (running, name) = (node.running()?, model.name.as_str());
+    let running = node.running()?;
+    let name = model.name.as_str();
     let guards = Vec::from_iter(awaited.iter().map(|ordinal| running.inference.request_load(name, *ordinal)));
     let accepted = submit(&node, &caller, write).await?;
     let deadline = Instant::now() + node.settings.load_timeout;
     let mut failure = None;
     while Instant::now() < deadline {
         wait_for_attempts(running, &model, &awaited, deadline).await;
-        let (state, live, view) =
-            (current_state(running, &caller).await, live_nodes(running), running.inference.readiness_view());
+        let state = current_state(running, &caller).await;
+        let live = live_nodes(running);
+        let view = running.inference.readiness_view();
         let outlook = Outlook::new(&state, &live, &view);
         let verdicts = awaited.iter().map(|ordinal| (*ordinal, outlook.availability(&model, *ordinal, &[])));
         failure = verdicts
@@ -207,8 +212,9 @@ async fn wait_for_attempts(
     let mut views = running.inference.watch_readiness();
     let at_first = Arc::clone(&views.borrow());
     while Instant::now() < deadline {
-        let (state, live, view) =
-            (running.consensus.applied().state, live_nodes(running), Arc::clone(&views.borrow_and_update()));
+        let state = running.consensus.applied().state;
+        let live = live_nodes(running);
+        let view = Arc::clone(&views.borrow_and_update());
         let (is_settled, has_stragglers) = {
             let outlook = Outlook::new(&state, &live, &view);
             let nodes = |ordinal: Ordinal| {

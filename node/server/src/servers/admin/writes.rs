@@ -131,7 +131,8 @@ fn model_of<'a>(command: &'a Command, state: &'a State) -> Result<&'a str, Statu
 }
 
 pub(super) fn answer(accepted: &Accepted) -> WriteResponse {
-    let (log_index, changed) = (accepted.log_index.get(), accepted.changed);
+    let log_index = accepted.log_index.get();
+    let changed = accepted.changed;
     WriteResponse { log_index, changed, notice: String::new() }
 }
 
@@ -157,7 +158,8 @@ fn weights_of(sent: &[WeightedVersion]) -> Result<Vec<(VersionRef, PartsPerMilli
 }
 
 pub(super) fn declare_route(request: &DeclareRouteRequest) -> Result<AdminWrite, Status> {
-    let (model, weights) = (request.model.parse().map_err(invalid)?, weights_of(&request.weights)?);
+    let model = request.model.parse().map_err(invalid)?;
+    let weights = weights_of(&request.weights)?;
     // Clients read an empty declaration as one that was never made.
     if weights.iter().all(|(_, weight)| weight.get() == 0) {
         return Err(invalid("a declared route needs a version with a weight above 0"));
@@ -166,7 +168,8 @@ pub(super) fn declare_route(request: &DeclareRouteRequest) -> Result<AdminWrite,
 }
 
 pub(super) fn set_route(request: SetRouteRequest) -> Result<AdminWrite, Status> {
-    let (model, weights) = (request.model.parse().map_err(invalid)?, weights_of(&request.weights)?);
+    let model = request.model.parse().map_err(invalid)?;
+    let weights = weights_of(&request.weights)?;
     let expected_epoch = (request.expected_epoch > 0).then(|| Epoch::new(request.expected_epoch));
     let command = Command::Route(RouteCommand::Set { model, weights, expected_epoch });
     AdminWrite::new(&request.request_id, command)
@@ -182,7 +185,8 @@ pub(super) fn configure_route(request: &ConfigureRouteRequest) -> Result<AdminWr
 
 pub(super) fn set_placement(request: SetPlacementRequest) -> Result<AdminWrite, Status> {
     let model = request.model.parse().map_err(invalid)?;
-    let (replicas, idle_millis) = (request.replicas, request.idle_ms);
+    let replicas = request.replicas;
+    let idle_millis = request.idle_ms;
     if let Some(millis @ 1..1_000) = idle_millis {
         return Err(Status::invalid_argument(format!("idle_ms is {millis} and must be 0, or at least 1000")));
     }

@@ -46,7 +46,8 @@ pub(super) struct CallBody<B> {
 impl<B> CallBody<B> {
     /// Wraps the body of a call with this head.
     pub(super) fn new(body: B, endpoint: &Endpoint, head: &mut Parts, node: &Node) -> Self {
-        let (is_counted, takes_stream) = (!endpoint.is_administration, endpoint.takes_stream);
+        let is_counted = !endpoint.is_administration;
+        let takes_stream = endpoint.takes_stream;
         let long = (takes_stream && is_counted)
             .then(|| LongStream::new(is_compressed(&head.headers), node.large_messages.clone()));
         if let Some(long) = &long {

@@ -108,9 +108,11 @@ mod tests {
 
     #[tokio::test]
     async fn so_many_run_at_once_as_the_latest_answer_allows() {
-        let (begun, may_end) = (Arc::new(AtomicUsize::new(0)), Arc::new(Semaphore::new(0)));
+        let begun = Arc::new(AtomicUsize::new(0));
+        let may_end = Arc::new(Semaphore::new(0));
         let answer = {
-            let (begun, may_end) = (begun.clone(), may_end.clone());
+            let begun = begun.clone();
+            let may_end = may_end.clone();
             move |_| {
                 begun.fetch_add(1, SeqCst);
                 let may_end = may_end.clone();

@@ -125,7 +125,8 @@ async fn read_message<B>(
 where
     B: HttpBody<Data = Bytes> + Unpin,
 {
-    let (mut pieces, mut waiting) = (BodyBuffer::default(), ReadTimer::default());
+    let mut pieces = BodyBuffer::default();
+    let mut waiting = ReadTimer::default();
     loop {
         let frame = match waiting.next_frame(body, pieces.len(), terms).await? {
             Some(Ok(frame)) => frame,

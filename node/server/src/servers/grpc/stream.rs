@@ -177,7 +177,8 @@ impl StreamCaller {
         keys: &[String],
         send: impl Fn(InferRowsResponse, StreamResponse) + Sync,
     ) -> Result<(), Status> {
-        let (_running, mut frame) = (self.unsent().map(|unsent| unsent.run()), request.frame().clone());
+        let _running = self.unsent().map(|unsent| unsent.run());
+        let mut frame = request.frame().clone();
         let mut contexts = Vec::with_capacity(keys.len());
         for key in keys {
             if !contexts.is_empty() && self.security.admit_again(&self.headers).is_err() {

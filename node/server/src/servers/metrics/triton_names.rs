@@ -37,7 +37,8 @@ pub(super) fn write(counted: &[(ModelStatistics, FailureCounts)], text: &mut Str
     for (name, help, value) in SERIES {
         head(name, help, text);
         for (counts, _) in counted {
-            let (model, version) = (&counts.name, &counts.version);
+            let model = &counts.name;
+            let version = &counts.version;
             // Writing to a string cannot fail.
             let _ = writeln!(
                 text,
@@ -48,7 +49,8 @@ pub(super) fn write(counted: &[(ModelStatistics, FailureCounts)], text: &mut Str
     }
     head("request_failure", "Requests that were not answered, by why.", text);
     for (counts, failures) in counted {
-        let (model, version) = (&counts.name, &counts.version);
+        let model = &counts.name;
+        let version = &counts.version;
         for (reason, count) in [
             ("OTHER", failures.other),
             ("BACKEND", failures.backend),

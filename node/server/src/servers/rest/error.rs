@@ -79,7 +79,8 @@ impl RestError {
 
 impl From<InferError> for RestError {
     fn from(error: InferError) -> Self {
-        let ((status, retry_after), text) = (infer_http(&error), error.to_string());
+        let (status, retry_after) = infer_http(&error);
+        let text = error.to_string();
         let reply = if let InferError::Relayed(.., reply) = error { Some(reply) } else { None };
         Self { retry_after, reply, ..Self::new(status, text) }
     }
@@ -160,7 +161,8 @@ pub(super) fn relayed(reply: RawReply, mut headers: HeaderMap) -> Response<Bytes
     }
     let status = reply_status(&reply);
     let mut response = Response::new(reply.bytes);
-    (*response.status_mut(), *response.headers_mut()) = (status, headers);
+    *response.status_mut() = status;
+    *response.headers_mut() = headers;
     response
 }
 

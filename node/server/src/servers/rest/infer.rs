@@ -171,7 +171,8 @@ pub(super) async fn run_inference(
 ) -> Result<Response<Bytes>, RestError> {
     let inference = &node.running()?.inference;
     let context = starling_headers::request_context(headers, &request, &caller.auth)?;
-    let (traced, request_id) = (caller.traced.map(Arc::as_ref), caller.request_id.as_str());
+    let traced = caller.traced.map(Arc::as_ref);
+    let request_id = caller.request_id.as_str();
     let context = RequestContext { traced, request_id, as_sent: form.as_sent(), ..context };
     let Prediction { response: answer, reply, decided, list, mut account, copies } =
         inference.predict(request, &context).await.map_err(RestError::of_prediction)?;

@@ -54,8 +54,8 @@ pub(super) async fn start(
     let Wanted { time, run_id } = wanted.map_err(|error| {
         RestError::bad_request(format!("the body must be a JSON object with `for`, `runId` or both: {error}"))
     })?;
-    let (service, request) =
-        (AdminService::new(node), StartJobRunRequest { name: job.clone(), time, run_id });
+    let service = AdminService::new(node);
+    let request = StartJobRunRequest { name: job.clone(), time, run_id };
     let started = Resources::start_job_run(&service, from(&auth, request)).await;
     let started = started.map_err(RestError::of_admin)?.into_inner();
     let mut run = one(&service, &auth, job, &started.run).await?;
@@ -88,7 +88,8 @@ pub(super) async fn cancel(
     Extension(auth): Extension<AuthContext>,
     Path((job, run)): Path<(String, String)>,
 ) -> Result<Response, RestError> {
-    let (service, request) = (AdminService::new(node), CancelJobRunRequest { name: job.clone(), run });
+    let service = AdminService::new(node);
+    let request = CancelJobRunRequest { name: job.clone(), run };
     let cancelled = Resources::cancel_job_run(&service, from(&auth, request)).await;
     let run = cancelled.map_err(RestError::of_admin)?.into_inner().run;
     Ok(json_response(StatusCode::OK, &one(&service, &auth, job, &run).await?))

@@ -59,7 +59,8 @@ pub(super) async fn retrieve(
         ready => ready.unwrap_or(false),
     };
     let mut entry = openai_model(&model);
-    (entry["name"], entry["ready"]) = (json!(model), json!(ready));
+    entry["name"] = json!(model);
+    entry["ready"] = json!(ready);
     Ok(json_response(StatusCode::OK, &entry))
 }
 

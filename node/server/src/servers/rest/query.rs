@@ -52,7 +52,8 @@ pub(super) async fn answer(
         AnswerFormat::Parquet => "application/vnd.apache.parquet",
     };
     let timeout = asked.timeout_seconds.map(Duration::from_secs);
-    let (control, node) = (node.control.clone(), Arc::clone(&node));
+    let control = node.control.clone();
+    let node = Arc::clone(&node);
     // The query ends when its caller disconnects.
     let answered = tokio_util::task::AbortOnDropHandle::new(control.spawn(async move {
         inference_log::query(

@@ -98,7 +98,8 @@ mod tests {
 
     /// Returns the sum, and the counts of the histogram.
     fn values(metrics: &[Metric]) -> (f64, Vec<u64>) {
-        let (mut sum, mut counts) = (0.0, Vec::new());
+        let mut sum = 0.0;
+        let mut counts = Vec::new();
         for metric in metrics {
             match &metric.data {
                 Some(Data::Sum(found)) => {

@@ -50,7 +50,8 @@ pub(super) fn totals(families: &[MetricFamily], period: ExportPeriod) -> Vec<Met
             // Starling has none of these.
             MetricType::SUMMARY | MetricType::UNTYPED => return None,
         };
-        let (name, description) = (family.name().to_owned(), family.help().to_owned());
+        let name = family.name().to_owned();
+        let description = family.help().to_owned();
         Some(Metric { name, description, data: Some(data), ..Metric::default() })
     };
     families.iter().filter_map(described).collect()

@@ -73,7 +73,8 @@ impl Exporter {
                     Some(capacity) => SpanQueue::with_capacity(capacity, dropped(TelemetrySignal::Traces)),
                     None => SpanQueue::new(dropped(TelemetrySignal::Traces)),
                 };
-                let (sampler, propagators) = (settings.sampler, settings.propagators.clone());
+                let sampler = settings.sampler;
+                let propagators = settings.propagators.clone();
                 (Some(Tracer { sampler, propagators, spans }), Some(waiting))
             }
             None => (None, None),
@@ -83,7 +84,8 @@ impl Exporter {
             .as_ref()
             .map(|_| LogExportLayer::new(settings.log_batching.queue_size, dropped(TelemetrySignal::Logs)))
             .unzip();
-        let (began, tasks) = (Clock::read().unix_nanos, ExportTasks::default());
+        let began = Clock::read().unix_nanos;
+        let tasks = ExportTasks::default();
         (Self { settings, tracer, spans, lines: waiting, began, tasks }, lines, wrong)
     }
 
@@ -221,17 +223,20 @@ struct Totals {
 
 impl Totals {
     async fn export(self, mut delivery: OtlpSender, end: CancellationToken) {
-        let (mut exported, mut exported_at) = (ExportedTotals::default(), self.began);
+        let mut exported = ExportedTotals::default();
+        let mut exported_at = self.began;
         while !end.is_cancelled() {
             tokio::select! {
                 () = tokio::time::sleep(self.interval) => {}
                 () = end.cancelled() => {}
             }
-            let (previous_at, now) = (exported_at, Clock::read().unix_nanos);
+            let previous_at = exported_at;
+            let now = Clock::read().unix_nanos;
             servers::observe(&self.node);
             let families = self.node.metrics.registry.gather();
             let totals = metrics::totals(&families, ExportPeriod { began: self.began, ended: now });
-            let (mut arrived, mut is_complete) = (ExportedTotals::default(), true);
+            let mut arrived = ExportedTotals::default();
+            let mut is_complete = true;
             for mut part in split_metrics(totals) {
                 let newest =
                     if self.is_delta { ExportedTotals::new(&part) } else { ExportedTotals::default() };

@@ -78,7 +78,8 @@ mod tests {
     #[test]
     fn each_format_gives_the_caller_and_its_sampling_decision() {
         use Propagator::{B3, Jaeger, TraceContext};
-        let (trace, span) = (("x-b3-traceid", "00000000000000ab"), ("x-b3-spanid", "00000000000000cd"));
+        let trace = ("x-b3-traceid", "00000000000000ab");
+        let span = ("x-b3-spanid", "00000000000000cd");
         for (propagator, headers, is_sampled) in [
             (B3, headers(&[("b3", "00000000000000ab-00000000000000cd-1-0000000000000001")]), Some(true)),
             (B3, headers(&[("b3", "00000000000000ab-00000000000000cd-0")]), Some(false)),

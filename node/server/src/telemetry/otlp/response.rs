@@ -143,7 +143,8 @@ fn check_call(metadata: &HeaderMap, body: &[u8]) -> Result<Option<PartialSuccess
     let Some(status) = metadata.get("grpc-status") else {
         return Err(ExportFailure::permanent("it does not speak gRPC".to_owned()));
     };
-    let (code, pause) = (Code::from_bytes(status.as_bytes()), retry_delay(metadata));
+    let code = Code::from_bytes(status.as_bytes());
+    let pause = retry_delay(metadata);
     let is_transient = match code {
         Code::Ok => return Ok(body.get(PREFIX_BYTES..).and_then(partial_success_in_protobuf)),
         // Without a delay, this means that the message is too large or that a quota is used up.
@@ -171,7 +172,9 @@ fn retry_delay(metadata: &HeaderMap) -> Option<Duration> {
 
 /// Both mistakes in an address lead to a 404, and look alike from the outside.
 fn wrong_path(target: &ExportTarget) -> String {
-    let (path, usual, variable) = (target.url.path(), target.signal.path(), &target.named_by);
+    let path = target.url.path();
+    let usual = target.signal.path();
+    let variable = &target.named_by;
     let advice = match variable.as_str() {
         "OTEL_EXPORTER_OTLP_ENDPOINT" => format!("gets {usual} appended, and must not end with it itself"),
         _ => format!("is taken as it is, and has to end with a path such as {usual}"),
@@ -216,7 +219,9 @@ mod tests {
     }
 
     fn rejected(status: u16, retry_after: Option<Duration>) -> ErrorKind {
-        let (status, body, message) = (StatusCode::from_u16(status).unwrap(), String::new(), String::new());
+        let status = StatusCode::from_u16(status).unwrap();
+        let body = String::new();
+        let message = String::new();
         ErrorKind::Rejected(Box::new(HttpRejection {
             status,
             body,

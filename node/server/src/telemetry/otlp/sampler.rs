@@ -95,7 +95,8 @@ mod tests {
 
     #[test]
     fn each_sampler_takes_what_its_name_says() {
-        let (low, high) = (MIDDLE - 1, MIDDLE);
+        let low = MIDDLE - 1;
+        let high = MIDDLE;
         // Whether it takes a sampled caller's request, another caller's, and one of its own with a low and a
         // high id.
         for (sampler, expected) in [

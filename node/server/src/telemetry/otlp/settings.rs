@@ -134,11 +134,9 @@ impl OtlpSettings {
         let mut variables = OtelVariables::new(environment);
         let is_off = variables.parsed("OTEL_SDK_DISABLED", BOOLEAN, boolean).unwrap_or(false);
         let mut target = |signal| if is_off { None } else { variables.target(signal) };
-        let (traces, metrics, logs) = (
-            target(TelemetrySignal::Traces),
-            target(TelemetrySignal::Metrics),
-            target(TelemetrySignal::Logs),
-        );
+        let traces = target(TelemetrySignal::Traces);
+        let metrics = target(TelemetrySignal::Metrics);
+        let logs = target(TelemetrySignal::Logs);
         let sampler = variables.sampler();
         let pairs = "a list of name=value";
         let mut resource: BTreeMap<String, String> = variables
@@ -206,7 +204,8 @@ impl OtelVariables {
     /// A list that has only unknown names is ignored, as the specification requires.
     fn selects_otlp(&mut self, signal: TelemetrySignal) -> bool {
         let variable = format!("OTEL_{}_EXPORTER", signal.name().to_ascii_uppercase());
-        let (mut has_otlp, mut has_other) = (false, false);
+        let mut has_otlp = false;
+        let mut has_other = false;
         for name in self.list(&variable) {
             match (name.as_str(), signal) {
                 ("otlp", _) => has_otlp = true,
@@ -234,7 +233,8 @@ impl OtelVariables {
         let is_insecure = is_grpc && self.option(signal, "INSECURE", BOOLEAN, boolean).unwrap_or(false);
         let parse = |text: &str| if is_grpc { grpc_address(text, is_insecure) } else { address(text) };
         let expected = if is_grpc { "HOST:PORT, with or without http:// or https://" } else { ADDRESS };
-        let (own, general) = (signal.variable("ENDPOINT"), "OTEL_EXPORTER_OTLP_ENDPOINT");
+        let own = signal.variable("ENDPOINT");
+        let general = "OTEL_EXPORTER_OTLP_ENDPOINT";
         let (named_by, mut url) = match self.parsed(&own, expected, parse) {
             Some(url) => (own, url),
             // The headers of this signal are meant for its own endpoint, and must not reach the general one.
@@ -260,8 +260,8 @@ impl OtelVariables {
 
     /// Without a key file, the key is expected in the file of the certificate.
     fn client_certificate(&mut self, signal: TelemetrySignal, server: &Url) -> Option<ClientCertificate> {
-        let (certificate_file, key_file) =
-            (self.file(signal, "CLIENT_CERTIFICATE"), self.file(signal, "CLIENT_KEY"));
+        let certificate_file = self.file(signal, "CLIENT_CERTIFICATE");
+        let key_file = self.file(signal, "CLIENT_KEY");
         if certificate_file.is_none() && key_file.is_some() {
             self.warn(
                 "OTEL_EXPORTER_OTLP_CLIENT_KEY has no effect without OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE"
@@ -288,7 +288,8 @@ impl OtelVariables {
 
     /// A list without any supported name is ignored.
     fn propagators(&mut self) -> Vec<Propagator> {
-        let (mut propagators, mut is_set) = (Vec::new(), false);
+        let mut propagators = Vec::new();
+        let mut is_set = false;
         for name in self.list("OTEL_PROPAGATORS") {
             let propagator = match name.as_str() {
                 "tracecontext" => Some(Propagator::TraceContext),
@@ -401,11 +402,9 @@ mod tests {
     fn the_address_for_all_gets_a_path_and_that_of_a_signal_stays_as_it_is() {
         let endpoint = ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://collector:4318/otlp/");
         let splunk = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "https://ingest.example/v2/trace/otlp");
-        let (traces, metrics, logs) = (
-            "http://collector:4318/otlp/v1/traces",
-            "http://collector:4318/otlp/v1/metrics",
-            "http://collector:4318/otlp/v1/logs",
-        );
+        let traces = "http://collector:4318/otlp/v1/traces";
+        let metrics = "http://collector:4318/otlp/v1/metrics";
+        let logs = "http://collector:4318/otlp/v1/logs";
         assert_eq!(addresses(&[endpoint]), [traces, metrics, logs]);
         assert_eq!(addresses(&[endpoint, splunk]), [splunk.1, metrics, logs]);
         assert_eq!(addresses(&[splunk]), [splunk.1, "", ""]);
@@ -502,8 +501,9 @@ mod tests {
             ("OTEL_SERVICE_NAME", "churn"),
         ]);
         assert_eq!(wrong, [""; 0]);
-        let (traces, metrics, logs) =
-            (settings.traces.unwrap(), settings.metrics.unwrap(), settings.logs.unwrap());
+        let traces = settings.traces.unwrap();
+        let metrics = settings.metrics.unwrap();
+        let logs = settings.logs.unwrap();
         let api_keys = [&traces, &metrics, &logs].map(|target| &target.headers["api-key"]);
         assert_eq!(api_keys, ["abc=", "abc=", "logs"]);
         assert_eq!(traces.headers["x-team"], "risk");

@@ -9,7 +9,8 @@ const ITEM_BYTES_MAX: usize = 2 << 20;
 
 /// Groups items in their order. An item that is too large by itself gets a group of its own.
 pub(super) fn split<T: Message>(items: Vec<T>) -> Vec<Vec<T>> {
-    let (mut groups, mut bytes) = (Vec::<Vec<T>>::new(), 0);
+    let mut groups = Vec::<Vec<T>>::new();
+    let mut bytes = 0;
     for item in items {
         let size = item.encoded_len();
         bytes += size;

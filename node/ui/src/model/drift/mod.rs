@@ -68,7 +68,8 @@ impl<'a> Question<'a> {
             "" => references.iter().any(|(label, _)| *label == version),
             against => against == REFERENCE,
         };
-        let (last, until) = (report::length(view, "last"), report::until(view));
+        let last = report::length(view, "last");
+        let until = report::until(view);
         let length = last.clone().ok().flatten().unwrap_or(LAST_DEFAULT);
         let every = report::every(view, length);
         Self {
@@ -271,7 +272,8 @@ fn histogram(column: &ColumnDrift, baseline: &str) -> Markup {
     // The bins of whole numbers begin and end halfway between them.
     let inset = if [low, high].iter().all(|edge| edge.fract().abs() == 0.5) { 0.5 } else { 0.0 };
     let ticks = [low + inset, f64::midpoint(*low, *high), high - inset];
-    let (before_steps, now_steps) = (steps(|bin| bin.baseline), steps(|bin| bin.current));
+    let before_steps = steps(|bin| bin.baseline);
+    let now_steps = steps(|bin| bin.current);
     html! {
         svg.area role="img" aria-label=(format!("Histogram of {name}. The median is about {now}; {baseline}: {before}.")) {
             svg viewBox=(format!("0 0 {} 100", bins.len())) preserveAspectRatio="none" {
@@ -299,7 +301,8 @@ pub(crate) async fn page(visit: PageRequest, Path(name): Path<String>, headers: 
     let question = Question::of(&model, &stored?, view);
     // A link from another site reads nothing by itself.
     let found = if question.problem.is_none() && query::is_own(&headers) {
-        let (request, caller) = (question.request(), api.clone());
+        let request = question.request();
+        let caller = api.clone();
         let key = format!("{request:?} {:?}", question.references);
         api.leader.drifts.renew_on_reload(&key, &headers);
         api.leader.drifts.progress(key, async move { caller.drift(request).await }).await

@@ -23,7 +23,8 @@ pub(super) fn show(periods: &[DriftPeriod], every: Every, view: &PageContext) ->
     let mut worst = BTreeMap::<&str, (bool, f64)>::new();
     for column in periods.iter().flat_map(|period| &period.columns) {
         let (has_drifted, psi) = worst.entry(&column.name).or_default();
-        (*has_drifted, *psi) = (*has_drifted || column.drifted, psi.max(column.psi));
+        *has_drifted = *has_drifted || column.drifted;
+        *psi = psi.max(column.psi);
     }
     let mut worst = Vec::from_iter(worst);
     worst.sort_by(|(_, one), (_, other)| other.0.cmp(&one.0).then(other.1.total_cmp(&one.1)));

@@ -69,7 +69,8 @@ fn by_class(classes: &[ClassQuality]) -> Markup {
 }
 
 fn confusion(cells: &[ConfusionCell]) -> Markup {
-    let (mut actual, mut rows) = (BTreeMap::<&str, u64>::new(), BTreeMap::new());
+    let mut actual = BTreeMap::<&str, u64>::new();
+    let mut rows = BTreeMap::new();
     for cell in cells {
         *actual.entry(&cell.label).or_default() += cell.rows;
         actual.entry(&cell.predicted).or_default();

@@ -34,8 +34,8 @@ pub(super) fn history(
     metric: &str,
     axis: &TimeAxis,
 ) -> History {
-    let (mut own, mut others): (History, History) =
-        (vec![None; axis.periods.len()], vec![None; axis.periods.len()]);
+    let mut own: History = vec![None; axis.periods.len()];
+    let mut others: History = vec![None; axis.periods.len()];
     let is_same = |group: &&QualityGroup| {
         group.segment_value == segment.segment_value && group.segment == segment.segment
     };
@@ -43,10 +43,8 @@ pub(super) fn history(
         let Some((index, found)) = axis.index(group.from_unix_us).zip(estimate(group, metric)) else {
             continue;
         };
-        let (known, rows) = (
-            if group.version == segment.version { &mut own[index] } else { &mut others[index] },
-            group.measured as f64,
-        );
+        let known = if group.version == segment.version { &mut own[index] } else { &mut others[index] };
+        let rows = group.measured as f64;
         if known.is_none_or(|(_, most)| most < rows) {
             *known = Some((found, rows));
         }
@@ -59,10 +57,12 @@ pub(super) fn history(
 /// Tries each period as the start of a decline, and returns the one with the most evidence.
 pub(super) fn find(history: &History, ideal: Ideal) -> Option<Decline> {
     let at = |since: usize| {
-        let (before, after) = (pooled(&history[..since])?, pooled(&history[since..])?);
-        let (earlier, later) = (as_loss(ideal, before), as_loss(ideal, after));
-        let (loss, error) =
-            (later.value - earlier.value, standard_error(before).hypot(standard_error(after)));
+        let before = pooled(&history[..since])?;
+        let after = pooled(&history[since..])?;
+        let earlier = as_loss(ideal, before);
+        let later = as_loss(ideal, after);
+        let loss = later.value - earlier.value;
+        let error = standard_error(before).hypot(standard_error(after));
         (loss > ERRORS_MIN * error)
             .then_some((loss / error, Decline { since, before: before.value, after: after.value, loss }))
     };

@@ -335,7 +335,8 @@ fn by_version(versions: &[QualityGroup], metrics: &[(&str, &str)]) -> Markup {
 
 pub(crate) async fn page(visit: PageRequest, Path(name): Path<String>, headers: HeaderMap) -> Page {
     let PageRequest { api, view } = &visit;
-    let (model, title) = (find(api, &name).await?, format!("Quality of {name}"));
+    let model = find(api, &name).await?;
+    let title = format!("Quality of {name}");
     let revision = declared(api, &name).await;
     if revision.is_none() && !is_recorded(api, &name).await {
         return Ok(layout::page(view, &title, false, &set_up(&name, view)));

@@ -62,19 +62,21 @@ fn plot(
 ) -> Markup {
     let (unit, times) = if metric == COVERAGE { ("%", 100.0) } else { ("", 1.0) };
     let series = |version: &&QualityGroup| {
-        let (mut values, mut band) =
-            (vec![None; grid.periods.len()], vec![(f64::NAN, f64::NAN); grid.periods.len()]);
+        let mut values = vec![None; grid.periods.len()];
+        let mut band = vec![(f64::NAN, f64::NAN); grid.periods.len()];
         for group in measured.periods.iter().filter(|group| group.version == version.version) {
             if let (Some(index), Some(Estimate { value, low, high })) =
                 (grid.index(group.from_unix_us), estimate(group, metric))
             {
-                (values[index], band[index]) = (Some(value * times), (low * times, high * times));
+                values[index] = Some(value * times);
+                band[index] = (low * times, high * times);
             }
         }
         (values, band)
     };
     let series: Vec<_> = versions.iter().map(series).collect();
-    let (mut lines, mut trends) = (Vec::new(), Vec::new());
+    let mut lines = Vec::new();
+    let mut trends = Vec::new();
     for (position, (version, (values, band))) in versions.iter().zip(&series).enumerate() {
         lines.push(PlotLine { name: &version.version, class: colour(position), values, band });
         let known = || values.iter().flatten().map(|value| number(metric, value / times));

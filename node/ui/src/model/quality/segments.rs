@@ -32,7 +32,8 @@ fn rank<'a>(measured: &'a QualityResponse, metric: &str, axis: &TimeAxis) -> Vec
     let ranked = |segment: &'a QualityGroup| {
         let overall =
             estimate(measured.versions.iter().find(|group| group.version == segment.version)?, metric)?;
-        let (own, all) = (as_loss(ideal, estimate(segment, metric)?), as_loss(ideal, overall));
+        let own = as_loss(ideal, estimate(segment, metric)?);
+        let all = as_loss(ideal, overall);
         let history = decline::history(measured, segment, metric, axis);
         Some(Ranked {
             decline: decline::find(&history, ideal),
@@ -155,7 +156,9 @@ mod tests {
             ("calibration", 1.0, [("high", true), ("low", true), ("noisy", false)]),
         ] {
             let group = |name: &str, value: f64, margin: f64| {
-                let (name, low, high) = (name.to_owned(), Some(value - margin), Some(value + margin));
+                let name = name.to_owned();
+                let low = Some(value - margin);
+                let high = Some(value + margin);
                 let known = QualityMetric {
                     name: metric.to_owned(),
                     value: Some(value),

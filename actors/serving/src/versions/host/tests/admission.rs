@@ -101,7 +101,8 @@ async fn the_most_urgent_of_those_who_wait_is_run_first() {
     let order = Arc::new(parking_lot::Mutex::new(Vec::new()));
     let mut waiting = Vec::new();
     for (priority, before) in [(3, 0), (2, 1), (0, 2), (1, 3)] {
-        let (version, order) = (Arc::clone(&version), Arc::clone(&order));
+        let version = Arc::clone(&version);
+        let order = Arc::clone(&order);
         let request = with_parameter(slow(1), "priority", ParameterChoice::Uint64Param(priority));
         waiting.push(tokio::spawn({
             let version = Arc::clone(&version);

@@ -59,7 +59,8 @@ async fn an_idle_instance_begins_once_all_that_have_arrived_on_a_core_are_in_lin
         let of = Arc::clone(&version);
         let rows = on_a_core(async move {
             let asked = (0..5).map(|n| {
-                let (of, read) = (Arc::clone(&of), ReadRequest::begin());
+                let of = Arc::clone(&of);
+                let read = ReadRequest::begin();
                 tokio::spawn(async move {
                     let _read = read;
                     of.infer(row(&[n as f32; 4]), None).await.unwrap().batch_rows

@@ -119,7 +119,8 @@ async fn shutting_down_answers_what_can_be_answered_in_time_and_refuses_the_rest
 
 #[tokio::test]
 async fn two_hosts_in_one_process_do_not_meet() {
-    let (one, other) = (host().await, host().await);
+    let one = host().await;
+    let other = host().await;
     let version = load(&one, "matmul", VersionSettings::default()).await;
     load(&other, "matmul", VersionSettings::default()).await;
     other.shutdown(Duration::from_secs(5)).await;

@@ -28,7 +28,8 @@ async fn instances_killed_under_load_cost_no_request() {
         })
     });
     let clients: Vec<_> = clients.collect();
-    let (mut kills, mut answered) = (0, 0);
+    let mut kills = 0;
+    let mut answered = 0;
     while clients.iter().any(|client| !client.is_finished()) {
         let before = std::mem::replace(&mut answered, version.statistics().inference_count);
         // If an instance is killed before it has begun to work, the version is given up after a few restarts,

@@ -216,7 +216,8 @@ async fn a_run_without_end_leaves_its_core_and_is_ended_by_a_dedicated_instance(
         let version = Arc::clone(&version);
         tokio::spawn(on_core(core, async move {
             let mut hanging = std::pin::pin!(version.infer(slow(i64::MAX), None));
-            let (mut turned, mut longest_standstill) = (Instant::now(), Duration::ZERO);
+            let mut turned = Instant::now();
+            let mut longest_standstill = Duration::ZERO;
             loop {
                 tokio::select! {
                     outcome = &mut hanging => return (outcome, longest_standstill),

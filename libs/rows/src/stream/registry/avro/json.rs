@@ -41,7 +41,8 @@ impl EncoderFactory for OfAvro {
                 Some(NullableEncoder::new(Box::new(Floats(array)), array.nulls().cloned()))
             }
             DataType::Union(fields, _) => {
-                let (union, mut branches) = (array.as_union(), BTreeMap::new());
+                let union = array.as_union();
+                let mut branches = BTreeMap::new();
                 for (branch, field) in fields.iter() {
                     branches.insert(branch, make_encoder(field, union.child(branch), options)?);
                 }
@@ -89,7 +90,8 @@ struct Branches<'a> {
 
 impl Encoder for Branches<'_> {
     fn encode(&mut self, row: usize, out: &mut Vec<u8>) {
-        let (branch, row) = (self.union.type_id(row), self.union.value_offset(row));
+        let branch = self.union.type_id(row);
+        let row = self.union.value_offset(row);
         match self.branches.get_mut(&branch) {
             Some(branch) if !branch.is_null(row) => branch.encode(row, out),
             _ => out.extend_from_slice(b"null"),

@@ -91,7 +91,8 @@ impl Record {
         let names: Vec<&str> = fields.iter().map(|field| schema::field_name(field)).collect();
         let inputs: Vec<usize> = (0..names.len()).filter(|field| selection.is_input(names[*field])).collect();
         let kept: Vec<usize> = (0..names.len()).filter(|field| selection.keeps(names[*field])).collect();
-        let (namespace, mut done) = (schema::namespace_of(definition), BTreeSet::new());
+        let namespace = schema::namespace_of(definition);
+        let mut done = BTreeSet::new();
         let input = |field: &usize| {
             let field_type = schema::spelled_out(&fields[*field]["type"], namespace, known, &mut done);
             json!({ "name": names[*field], "type": field_type })
@@ -191,8 +192,10 @@ impl Codec for Avro {
         variant: SchemaVariant<'_>,
     ) -> Result<(NewSchema, Encoder), String> {
         let Record { definition, kept, kept_names, .. } = self.records.get(&record).ok_or_else(mismatch)?;
-        let (namespace, mut done) = (schema::namespace_of(definition), BTreeSet::new());
-        let (mut fields, mut recodings) = (Vec::new(), Vec::new());
+        let namespace = schema::namespace_of(definition);
+        let mut done = BTreeSet::new();
+        let mut fields = Vec::new();
+        let mut recodings = Vec::new();
         for (_, field) in schema::fields(definition).enumerate().filter(|(index, _)| kept.contains(index)) {
             let mut field = field.clone();
             field["type"] = schema::spelled_out(&field["type"], namespace, &self.known, &mut done);

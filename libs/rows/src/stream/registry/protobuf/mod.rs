@@ -99,7 +99,8 @@ fn parse(name: &str, schema: &str, implicit: &mut HashSet<String>) -> Result<Fil
 impl Protobuf {
     /// The error says why values with this schema cannot be read.
     pub(super) fn new(schema: &Schema, selection: Rc<FieldSelection>) -> Result<Self, String> {
-        let (mut files, mut implicit) = (HashMap::new(), HashSet::new());
+        let mut files = HashMap::new();
+        let mut implicit = HashSet::new();
         let imported = schema.references.iter().map(|(reference, text)| (reference.name.as_str(), text));
         for (name, text) in imported.chain([(ROOT, &schema.text)]) {
             files
@@ -192,10 +193,12 @@ impl Protobuf {
             if parts.is_empty() {
                 return Ok(None);
             }
-            (row, descriptor) = (Cow::Owned(parts.concat()), inner);
+            row = Cow::Owned(parts.concat());
+            descriptor = inner;
         }
         let index = self.record_of(descriptor);
-        let (record, fields) = (&self.records[index], wire::split(&row)?);
+        let record = &self.records[index];
+        let fields = wire::split(&row)?;
         let only = |numbers: &HashSet<u32>| {
             let wanted = fields.iter().filter(|field| numbers.contains(&field.number));
             wanted.map(|field| field.encoded).collect::<Vec<_>>().concat()

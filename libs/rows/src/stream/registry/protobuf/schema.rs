@@ -34,7 +34,8 @@ pub(super) fn output_type(
 ) -> Option<OutputType> {
     let mut file = row.parent_file_descriptor_proto().clone();
     let is_proto3 = file.syntax() == "proto3";
-    let (old, mut package) = (file.package().to_owned(), file.package().to_owned());
+    let old = file.package().to_owned();
+    let mut package = file.package().to_owned();
     if !package.is_empty() {
         package.push('.');
     }

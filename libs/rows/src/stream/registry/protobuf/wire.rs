@@ -23,7 +23,8 @@ pub(super) fn split(mut input: &[u8]) -> Result<Vec<WireField<'_>>, String> {
         if wire_type == WireType::LengthDelimited {
             decode_varint(&mut value).map_err(|error| error.to_string())?;
         }
-        let (encoded, value) = (&before[..before.len() - input.len()], &value[..value.len() - input.len()]);
+        let encoded = &before[..before.len() - input.len()];
+        let value = &value[..value.len() - input.len()];
         fields.push(WireField { number, wire_type, encoded, value });
     }
     Ok(fields)

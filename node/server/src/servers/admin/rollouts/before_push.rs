@@ -24,7 +24,8 @@ pub(super) async fn check(
     caller: &Caller,
     request: &DryRunRolloutRequest,
 ) -> Result<String, Status> {
-    let (running, sent) = (node.running()?, request.spec.clone().unwrap_or_default());
+    let running = node.running()?;
+    let sent = request.spec.clone().unwrap_or_default();
     caller.models.check(&sent.model)?;
     let mut state = State::clone(&lists::state(running, false, caller.timeout).await?.state);
     let label: VersionLabel =
@@ -80,7 +81,9 @@ fn make_ready(
         _ => {}
     }
     if find(state).is_none_or(|known| known.signature != signature) {
-        let (model, label, settings) = (model.clone(), Some(label.clone()), VersionSettings::default());
+        let model = model.clone();
+        let label = Some(label.clone());
+        let settings = VersionSettings::default();
         let contract = inherited_contract(state, model.as_str(), &signature);
         let digest = "0".repeat(64).parse().map_err(invalid)?;
         apply(

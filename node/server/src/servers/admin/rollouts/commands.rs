@@ -88,7 +88,8 @@ fn with_versions(
 /// whole route.
 fn no_stable_version(state: &State, name: &RolloutName, model: &ModelName) -> Status {
     if let Some(owner) = state.rollouts.owner_of(model) {
-        let (model, rollout) = (model.clone(), owner.name.clone());
+        let model = model.clone();
+        let rollout = owner.name.clone();
         return propose_status(&Rejection::RouteOwned { model, rollout }.into());
     }
     Status::invalid_argument(format!(

@@ -40,7 +40,9 @@ pub(super) fn stream(
         let end = known.map_or(u64::MAX, |rollout| rollout.revision.get() + 1);
         let first = start_of_newest(running, &request, first..end, caller.timeout).await?;
         let mut model = known.map(|rollout| rollout.spec.model.to_string()).unwrap_or_default();
-        let (mut from, mut sent, mut has_lost) = (first, 0_u64, false);
+        let mut from = first;
+        let mut sent = 0_u64;
+        let mut has_lost = false;
         loop {
             let HistoryPage { records, lost } =
                 page(running, EventFilter::Audit, from, PAGE, caller.timeout).await?;
@@ -92,12 +94,14 @@ async fn start_of_newest(
     within: Range<u64>,
     timeout: Duration,
 ) -> Result<u64, Status> {
-    let (mut left, mut next) = (request.newest as usize, Some(LogIndex::new(within.end)));
+    let mut left = request.newest as usize;
+    let mut next = Some(LogIndex::new(within.end));
     while let Some(before) = next.filter(|before| left > 0 && before.get() > within.start) {
         let name = request.name.clone();
         let is_wanted = move |record: &HistoryRecord| matches!(&record.event, Event::Rollout(event) if event.rollout().is_some_and(|it| it.as_str() == name));
         let older = page_back(running, LogIndex::new(within.start)..before, left, timeout, is_wanted).await?;
-        (left, next) = (left.saturating_sub(older.records.len()), older.before);
+        left = left.saturating_sub(older.records.len());
+        next = older.before;
         if left == 0 {
             return Ok(older
                 .records

@@ -35,7 +35,8 @@ impl Window {
         let [from, to] = log;
         // Both clocks run at the same speed close to a moment.
         let moved = |unix_us: u64, from: LogTime, to: LogTime| {
-            let (from, to) = (from.as_micros(), to.as_micros());
+            let from = from.as_micros();
+            let to = to.as_micros();
             unix_us.saturating_add(to.saturating_sub(from)).saturating_sub(from.saturating_sub(to))
         };
         let first = moved(request.from_unix_us, from, rollout.slice_around(from).start);
@@ -69,7 +70,8 @@ async fn log_time(running: &RunningNode, mut search: Search, timeout: Duration) 
         // Lost events only put the neighbours of the moment further apart.
         let page = page(running, EventFilter::All, index, 1, timeout).await?.records;
         search.learn(page.first().map(|record| {
-            let (wall_us, log_us) = (record.wall_time.as_unix_micros(), record.log_time.as_micros());
+            let wall_us = record.wall_time.as_unix_micros();
+            let log_us = record.log_time.as_micros();
             (record.log_index.get(), Moment { wall_us, log_us })
         }));
     }
@@ -102,7 +104,8 @@ impl Search {
         let Some(wanted) = self.wants() else { return };
         match event.filter(|(index, _)| *index <= self.indexes.1) {
             Some((index, found)) if found.wall_us <= self.wall_us => {
-                (self.before, self.indexes.0) = (found, index);
+                self.before = found;
+                self.indexes.0 = index;
             }
             found => {
                 self.after = found.map(|(_, found)| found).or(self.after);

@@ -244,7 +244,8 @@ pub(super) fn unknown(name: &str) -> Status {
 }
 
 async fn get(node: Arc<Node>, request: GetRolloutRequest, caller: Caller) -> Result<Rollout> {
-    let (running, Caller { timeout, models, .. }) = (node.running()?, caller);
+    let running = node.running()?;
+    let Caller { timeout, models, .. } = caller;
     let applied = lists::state(running, request.stale, timeout).await?;
     let rollout = applied.state.rollouts.get(&request.name).ok_or_else(|| unknown(&request.name))?;
     models.check(rollout.spec.model.as_str())?;

@@ -29,7 +29,8 @@ pub(super) fn check(state: &State, name: &RolloutName, spec: &RolloutSpec<Versio
     let stable = model.version(&spec.from);
     for (path, version) in versions(spec) {
         let Some(known) = model.version(version) else {
-            let (model, version) = (spec.model.clone(), version.to_string());
+            let model = spec.model.clone();
+            let version = version.to_string();
             return Err(refused(&path, Rejection::UnknownVersion { model, version }));
         };
         if let Some(stable) = stable {
@@ -126,7 +127,8 @@ pub(super) async fn check_addresses(
     if !node.settings.declared_addresses_only || role >= Role::Admin {
         return Ok(());
     }
-    let (state, receivers) = (state.clone(), spec.webhooks.clone());
+    let state = state.clone();
+    let receivers = spec.webhooks.clone();
     let undeclared =
         move || receivers.iter().position(|to| !to.starts_with(CONTACT) && !Contact::any_has_url(&state, to));
     match node

@@ -59,7 +59,8 @@ fn check_labels(path: &str, reward: &Reward) -> Result<(), UnsoundPlan> {
     match reward.labels.iter().find(|(_, value)| !is_reward(*value)) {
         None => Ok(()),
         Some((label, value)) => {
-            let (field, value) = (format!("{path}.labels.{label}"), in_units(*value).to_string());
+            let field = format!("{path}.labels.{label}");
+            let value = in_units(*value).to_string();
             Err(UnsoundPlan::LabelBeyondReward { field, value, allowed })
         }
     }

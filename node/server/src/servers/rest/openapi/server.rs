@@ -105,8 +105,8 @@ impl Operation {
             described["requestBody"] = json!({ "required": true, "content": content(schema) });
         }
         if self.uploads {
-            let (forms, file) =
-                (&mut described["requestBody"]["content"], json!({ "type": "string", "format": "binary" }));
+            let forms = &mut described["requestBody"]["content"];
+            let file = json!({ "type": "string", "format": "binary" });
             forms["image/*"] = json!({ "schema": file });
             let parts = json!({ "type": "object", "description": "A part for each field.", "additionalProperties": file });
             forms["multipart/form-data"] = json!({ "schema": parts });

@@ -17,7 +17,8 @@ fn is_left_out(pattern: &str) -> bool {
 
 #[tokio::test]
 async fn the_document_has_every_route_and_no_other() {
-    let (node, endpoints) = (Node::alone(resolve(&RawSettings::default()).unwrap()), Endpoints::rest());
+    let node = Node::alone(resolve(&RawSettings::default()).unwrap());
+    let endpoints = Endpoints::rest();
     let mut described = BTreeSet::new();
     for (path, methods) in server::document().unwrap()["paths"].as_object().unwrap() {
         let pattern = endpoints.at(&server::example_path(path)).unwrap().name;

@@ -66,7 +66,8 @@ impl ResponseFormat for RowsAnswer {
     }
 
     fn keep_rows(&mut self, list: &ServedList) {
-        let (all, rows) = (list.order.len(), list.returned());
+        let all = list.order.len();
+        let rows = list.returned();
         for PassThroughJson { values, .. } in self.kept.iter_mut().filter(|kept| kept.values.len() == all) {
             *values = rows.iter().filter_map(|row| values.get(*row).cloned()).collect();
         }

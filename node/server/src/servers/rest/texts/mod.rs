@@ -57,13 +57,15 @@ async fn answer<F: ResponseFormat>(
 fn metadata(node: &Node, models: &ModelPatterns, model: &str) -> Result<ModelMetadataResponse, RestError> {
     models.check(model).map_err(InferError::from)?;
     let inference = &node.running()?.inference;
-    let (mut metadata, schema) = (inference.model_metadata(model, "")?, inference.request_schema(model, "")?);
+    let mut metadata = inference.model_metadata(model, "")?;
+    let schema = inference.request_schema(model, "")?;
     // The metadata has keys in place of looked-up inputs. Texts go to the inputs themselves, if they may override them.
     let own = || schema.fields.iter().take(schema.main.field_count);
     let sources = || own().filter_map(|field| field.looked_up.as_ref());
     if sources().next().is_some() && sources().all(|source| source.is_overridable) {
         let input = |field: &RequestField| {
-            let (name, datatype) = (field.name.clone(), field.data_type?.name().to_owned());
+            let name = field.name.clone();
+            let datatype = field.data_type?.name().to_owned();
             (name != PROMPT_NAME).then(|| TensorMetadata { name, datatype, shape: field.shape.clone() })
         };
         metadata.inputs = own().filter_map(input).collect();

@@ -178,7 +178,8 @@ mod tests {
     fn each_document_is_a_row_with_the_query() {
         let fields = r#"{"model": "rank", "query": "late", "documents": ["a", {"text": "bc"}], "top_n": 1}"#;
         let fields: RerankRequest<'_> = serde_json::from_str(fields).unwrap();
-        let (query, text) = (tensor("query", "BYTES"), tensor("text", "BYTES"));
+        let query = tensor("query", "BYTES");
+        let text = tensor("text", "BYTES");
         let request = |inputs: &[TensorMetadata], outputs: &[&str]| {
             let metadata = ModelMetadataResponse {
                 name: "rank".into(),
