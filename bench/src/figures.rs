@@ -118,7 +118,7 @@ pub struct RoundFigures {
 
 impl RoundFigures {
     /// Summary of a server's outcome. The server's processor time stays 0.
-    pub fn of(outcome: &BenchResult) -> Self {
+    pub fn new(outcome: &BenchResult) -> Self {
         Self {
             rate: outcome.requests_per_second,
             p50_us: outcome.latency.map_or(f64::NAN, |latency| latency.p50_us),
@@ -130,7 +130,7 @@ impl RoundFigures {
     }
 
     /// Result of a measurement without a server.
-    pub fn of_rows(rows_per_second: f64) -> Self {
+    pub fn from_rows(rows_per_second: f64) -> Self {
         Self {
             rate: rows_per_second,
             p50_us: 0.0,

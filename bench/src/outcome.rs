@@ -122,7 +122,7 @@ impl BenchResult {
             answered: sum.answered,
             failed: sum.failed,
             errors: errors.collect(),
-            latency: Latency::of(&sum.latencies),
+            latency: Latency::new(&sum.latencies),
             sent_late: sum.late,
             not_sent: sum.not_sent,
             lag_max_us: micros(sum.lag_max),
@@ -150,7 +150,7 @@ impl BenchResult {
 }
 
 impl Latency {
-    fn of(latencies: &Histogram<u64>) -> Option<Self> {
+    fn new(latencies: &Histogram<u64>) -> Option<Self> {
         if latencies.is_empty() {
             return None;
         }

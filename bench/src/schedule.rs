@@ -19,7 +19,7 @@ pub(crate) struct SendSchedule {
 
 impl SendSchedule {
     /// Schedule of one thread. Together, all threads send `rate` requests per second.
-    pub(crate) fn of_thread(rate: f64, spacing: Spacing, thread: usize, threads: usize) -> Self {
+    pub(crate) fn from_thread(rate: f64, spacing: Spacing, thread: usize, threads: usize) -> Self {
         let mean_gap = threads as f64 / rate;
         let mut random = StdRng::seed_from_u64(thread as u64);
         let next = match spacing {
@@ -57,7 +57,7 @@ mod tests {
     #[test]
     fn constant_gaps_of_two_threads_interleave() {
         let millis = |thread| -> Vec<u128> {
-            let schedule = SendSchedule::of_thread(1_000.0, Spacing::Constant, thread, 2);
+            let schedule = SendSchedule::from_thread(1_000.0, Spacing::Constant, thread, 2);
             schedule.take(3).map(|at| at.as_micros()).collect()
         };
         assert_eq!(millis(0), [0, 2_000, 4_000]);
@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn poisson_arrivals_keep_the_rate_and_vary() {
-        let schedule = SendSchedule::of_thread(2_000.0, Spacing::Poisson, 0, 2);
+        let schedule = SendSchedule::from_thread(2_000.0, Spacing::Poisson, 0, 2);
         let times: Vec<Duration> = schedule.take_while(|at| *at < Duration::from_secs(100)).collect();
         // The expected number is 100,000, with a standard deviation of 316.
         assert!((98_500..=101_500).contains(&times.len()), "{}", times.len());

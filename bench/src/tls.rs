@@ -31,11 +31,11 @@ impl ClientTls {
             Some((file, pem)) => builder.with_root_certificates(read(file, pem)?),
             None => builder.with_native_roots().map_err(|error| refused(error.to_string()))?,
         };
-        Ok(Self::of(protocol, builder.with_no_client_auth()))
+        Ok(Self::from_config(protocol, builder.with_no_client_auth()))
     }
 
     /// Trusts the authorities of `config`.
-    pub fn of(protocol: LoadProtocol, mut config: ClientConfig) -> Self {
+    pub fn from_config(protocol: LoadProtocol, mut config: ClientConfig) -> Self {
         config.alpn_protocols = match protocol {
             LoadProtocol::Grpc => vec![b"h2".to_vec()],
             LoadProtocol::Rest | LoadProtocol::RestBinary => vec![b"http/1.1".to_vec()],

@@ -143,7 +143,7 @@ async fn open_loop(
     let places = task.share(in_flight_max).max(1);
     let free_places = Arc::new(Semaphore::new(places));
     let pool = Arc::new(Pool::new(connections));
-    let mut schedule = SendSchedule::of_thread(rate, spacing, task.thread, task.threads);
+    let mut schedule = SendSchedule::from_thread(rate, spacing, task.thread, task.threads);
     let mut turn = task.thread;
     let mut over = pin!(over(&clock));
     for intended in schedule.by_ref() {

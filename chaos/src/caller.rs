@@ -140,7 +140,7 @@ impl RetryingClient {
                 Ok(response.into_inner())
             }
             Ok(Err(status)) => {
-                let cause = Cause::of_call(&status);
+                let cause = Cause::from_call(&status);
                 Err(FailedAttempt { node, cause, message: described(&status) })
             }
             Err(_) => Err(FailedAttempt {
@@ -159,7 +159,7 @@ impl RetryingClient {
         let channel = endpoint.connect_timeout(CONNECT_LIMIT).tcp_nodelay(true).connect().await;
         channel.map(GrpcInferenceServiceClient::new).map_err(|error| FailedAttempt {
             node,
-            cause: Cause::of_connect(&error),
+            cause: Cause::from_connect(&error),
             message: described(&error),
         })
     }

@@ -22,7 +22,7 @@ pub enum Cause {
 
 impl Cause {
     /// Cause of a failed attempt to connect.
-    pub fn of_connect(error: &(dyn Error + 'static)) -> Self {
+    pub fn from_connect(error: &(dyn Error + 'static)) -> Self {
         for source in chain(error) {
             if let Some(error) = source.downcast_ref::<io::Error>() {
                 return match error.kind() {
@@ -36,7 +36,7 @@ impl Cause {
     }
 
     /// Cause of a failed call on an existing connection.
-    pub fn of_call(status: &Status) -> Self {
+    pub fn from_call(status: &Status) -> Self {
         let Some(source) = status.source() else {
             return Self::Answered(status.code() as i32);
         };
@@ -127,7 +127,7 @@ mod tests {
         let mut client = GrpcInferenceServiceClient::connect(server).await.unwrap();
         let call = client.server_live(ServerLiveRequest {});
         let status = tokio::time::timeout(Duration::from_secs(20), call).await.unwrap().unwrap_err();
-        assert_eq!(Cause::of_call(&status), Cause::Unsent, "{status:?}");
+        assert_eq!(Cause::from_call(&status), Cause::Unsent, "{status:?}");
     }
 
     #[tokio::test]
@@ -135,14 +135,14 @@ mod tests {
         let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{free}")).unwrap();
         let error = endpoint.connect().await.unwrap_err();
-        assert_eq!(Cause::of_connect(&error), Cause::Refused);
+        assert_eq!(Cause::from_connect(&error), Cause::Refused);
     }
 
     #[test]
     fn an_error_that_the_server_sent_is_an_answer() {
         let status = Status::unavailable("draining");
-        assert_eq!(Cause::of_call(&status).to_string(), "answered Unavailable");
-        assert!(Cause::of_call(&status).is_transient());
-        assert!(!Cause::of_call(&Status::invalid_argument("shape")).is_transient());
+        assert_eq!(Cause::from_call(&status).to_string(), "answered Unavailable");
+        assert!(Cause::from_call(&status).is_transient());
+        assert!(!Cause::from_call(&Status::invalid_argument("shape")).is_transient());
     }
 }

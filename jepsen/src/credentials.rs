@@ -32,11 +32,11 @@ struct Login {
 impl ClientCredentials {
     /// Uses the saved login if the server is a node of its cluster. `STARLING_TOKEN` replaces its token, and
     /// `STARLING_CA` adds authorities.
-    pub fn of_user(server: &NodeAddress) -> Result<Self> {
+    pub fn from_user(server: &NodeAddress) -> Result<Self> {
         let config = variable("XDG_CONFIG_HOME").map(PathBuf::from);
         let config = config.or_else(|| variable("HOME").map(|home| Path::new(&home).join(".config")));
         let mut credentials = match config {
-            Some(config) => Self::of_login(&config, server)?,
+            Some(config) => Self::from_login(&config, server)?,
             None => Self::default(),
         };
         credentials.token =
@@ -56,7 +56,7 @@ impl ClientCredentials {
 
     /// Reads the login that is saved below a configuration folder such as `~/.config`. The credentials are
     /// empty if there is no login, or if it belongs to another cluster.
-    pub fn of_login(config: &Path, server: &NodeAddress) -> Result<Self> {
+    pub fn from_login(config: &Path, server: &NodeAddress) -> Result<Self> {
         let path = config.join("starling/login.json");
         let text = match std::fs::read_to_string(&path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Self::default()),

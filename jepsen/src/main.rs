@@ -97,7 +97,7 @@ fn main() -> Result<ExitCode> {
 
 async fn run(args: RunArgs) -> Result<ExitCode> {
     let mut interruption = Interruption::listen()?;
-    let connect = |server| NodeClient::new(server, &ClientCredentials::of_user(server)?);
+    let connect = |server| NodeClient::new(server, &ClientCredentials::from_user(server)?);
     let clients: Vec<NodeClient> = args.servers.iter().map(connect).collect::<Result<_>>()?;
     let servers: Vec<String> = args.servers.iter().map(NodeAddress::to_string).collect();
     let description = format!("servers {}", servers.join(", "));

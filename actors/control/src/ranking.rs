@@ -30,7 +30,7 @@ pub struct Ranking {
 }
 
 impl Ranking {
-    pub fn of_model(state: &State, model: &str) -> Option<Self> {
+    pub fn from_model(state: &State, model: &str) -> Option<Self> {
         serde_json::from_value(declared::spec(state, RANKING_KIND, model)?).ok()
     }
 
@@ -55,8 +55,8 @@ impl Ranking {
     pub fn check_model(&self, state: &State, name: &str) -> Result<(), String> {
         let Some(model) = state.models.get(name) else { return Ok(()) };
         // Applying a manifest again must not fail.
-        let is_stored = Self::of_model(state, name).is_some_and(|stored| stored.by == self.by);
-        let main = RequestSchema::of(state, model, None).ordinal;
+        let is_stored = Self::from_model(state, name).is_some_and(|stored| stored.by == self.by);
+        let main = RequestSchema::from_state(state, model, None).ordinal;
         let route = state.routes.get(name);
         let has_traffic = |ordinal| {
             ordinal == main

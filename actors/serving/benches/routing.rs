@@ -249,7 +249,7 @@ fn counting(criterion: &mut Criterion) {
             for _ in 0..requests {
                 counted += 1;
                 let one = &mut routed[(counted % 4_096) as usize];
-                one.decision.arm = Some(Bucket::of_hash(counted.wrapping_mul(0x9e37_79b9_7f4a_7c15)));
+                one.decision.arm = Some(Bucket::from_hash(counted.wrapping_mul(0x9e37_79b9_7f4a_7c15)));
                 counts.count(one, RequestOutcome::Answered(Duration::from_micros(300 + counted % 64)));
             }
             let took = began.elapsed();

@@ -28,7 +28,7 @@ pub enum Fault {
 
 impl Fault {
     /// The fault for a request that ended with this error.
-    pub fn of(error: &InferError) -> Self {
+    pub fn new(error: &InferError) -> Self {
         match error {
             // A request that the model refuses has passed the check of its signature. So a version that
             // refuses everything is detected, even before it gets traffic.
@@ -52,7 +52,7 @@ impl Fault {
 
     /// The fault for a request whose caller went away. A client also leaves when its deadline is over, and
     /// its clock may be slightly ahead of this node's.
-    pub fn of_departure(arrived: Instant, deadline: Option<Instant>, now: Instant) -> Self {
+    pub fn from_departure(arrived: Instant, deadline: Option<Instant>, now: Instant) -> Self {
         let time = |until: Instant| until.saturating_duration_since(arrived);
         let nearly = |all: Duration| all / 10 * 9;
         match deadline {
@@ -117,7 +117,7 @@ mod tests {
             (InferError::Cancelled, Fault::Caller),
         ];
         for (error, fault) in table {
-            assert_eq!(Fault::of(&error), fault, "{error:?}");
+            assert_eq!(Fault::new(&error), fault, "{error:?}");
         }
     }
 
@@ -125,8 +125,8 @@ mod tests {
     fn whoever_leaves_at_its_deadline_had_no_more_time() {
         let arrived = Instant::now();
         let after = |millis| arrived + Duration::from_millis(millis);
-        assert_eq!(Fault::of_departure(arrived, Some(after(100)), after(98)), Fault::Shortage);
-        assert_eq!(Fault::of_departure(arrived, Some(after(100)), after(20)), Fault::Caller);
-        assert_eq!(Fault::of_departure(arrived, None, after(60_000)), Fault::Caller);
+        assert_eq!(Fault::from_departure(arrived, Some(after(100)), after(98)), Fault::Shortage);
+        assert_eq!(Fault::from_departure(arrived, Some(after(100)), after(20)), Fault::Caller);
+        assert_eq!(Fault::from_departure(arrived, None, after(60_000)), Fault::Caller);
     }
 }

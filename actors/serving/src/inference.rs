@@ -300,7 +300,7 @@ impl Inference {
 
     /// The newest error texts of this node for each version of a model.
     pub fn error_texts(&self, model_id: u64) -> Vec<(Ordinal, ErrorText)> {
-        self.inner.error_texts.of_model(model_id)
+        self.inner.error_texts.for_model(model_id)
     }
 
     /// Access for the component that records predictions.

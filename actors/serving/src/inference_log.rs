@@ -66,7 +66,7 @@ impl CaptureRules {
     /// Whether the decision is in the sample. The result is the same on every node.
     pub fn is_sampled(&self, decision: &Decision) -> bool {
         let Decision { node, boot, sequence, .. } = *decision;
-        let drawn = || Bucket::of(SALT, &DecisionSerial { node, boot, sequence }.as_key()).get();
+        let drawn = || Bucket::from_key(SALT, &DecisionSerial { node, boot, sequence }.as_key()).get();
         self.sample == PartsPerMillion::WHOLE || drawn() < self.sample.get()
     }
 }
@@ -212,7 +212,7 @@ impl InferenceLogger {
     ) -> Option<Box<PendingLogEntry<'a>>> {
         let rules = self.rules_for(&routed.decision)?;
         let sink = &**self.sink.get()?;
-        let request = Some(MessageCopy::of_request(request));
+        let request = Some(MessageCopy::from_request(request));
         Some(Box::new(PendingLogEntry {
             sink,
             held: &self.held,
@@ -347,7 +347,7 @@ impl PendingLogEntry<'_> {
         Some(Box::new(Captured {
             rules: Arc::clone(&self.rules),
             request: self.request.take()?,
-            response: answered.map(|it| MessageCopy::of_response(&it.response)),
+            response: answered.map(|it| MessageCopy::from_response(&it.response)),
             notes: answered.and_then(|answered| answered.notes.clone()),
             list: answered.and_then(|answered| answered.list.clone()),
             defaults: std::mem::take(&mut self.defaults),

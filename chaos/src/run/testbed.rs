@@ -69,7 +69,7 @@ impl Testbed {
             let mut login = starling(site);
             login.env("STARLING_SECRET_FILE", &secret).env("XDG_CONFIG_HOME", &folder);
             output(login.arg("login").arg(server.to_string())).await?;
-            testbed.credentials = Some(ClientCredentials::of_login(&folder, &server)?);
+            testbed.credentials = Some(ClientCredentials::from_login(&folder, &server)?);
         }
         Ok(testbed)
     }

@@ -118,7 +118,7 @@ impl TestStream {
         let sent = tokio::task::spawn_blocking(|| writing.end()).await??;
         let ended = Instant::now();
         let of = |kind: Kind| {
-            sent.iter().copied().filter(|number| Kind::of(*number) == kind).collect::<Vec<u64>>()
+            sent.iter().copied().filter(|number| Kind::new(*number) == kind).collect::<Vec<u64>>()
         };
         let rows = of(Kind::Row);
         let deletions = of(Kind::Deletion);
@@ -162,7 +162,7 @@ enum Kind {
 }
 
 impl Kind {
-    fn of(number: u64) -> Self {
+    fn new(number: u64) -> Self {
         match number % ODD_ONE_IN {
             7 => Self::Deletion,
             23 => Self::Unfit,
@@ -172,7 +172,7 @@ impl Kind {
 }
 
 fn message(number: u64) -> Option<String> {
-    match Kind::of(number) {
+    match Kind::new(number) {
         Kind::Row => Some(json!({ "id": number, "pixels": vec![0; 64] }).to_string()),
         Kind::Deletion => None,
         Kind::Unfit => Some(json!({ "id": number, "weight": 7 }).to_string()),

@@ -59,7 +59,8 @@ async fn an_idle_version_stays_ready_and_a_burst_at_both_nodes_loads_it_once() -
     wait_until_idle(&cluster).await?;
     let before = loads(&cluster);
 
-    let clients = [InferClient::of(cluster.nodes()[0].grpc())?, InferClient::of(cluster.nodes()[1].grpc())?];
+    let clients =
+        [InferClient::new(cluster.nodes()[0].grpc())?, InferClient::new(cluster.nodes()[1].grpc())?];
     try_join_all((0..16).map(|number| clients[number % 2].infer(healthy_request()))).await?;
     assert_eq!(loads(&cluster), before + 1);
     wait_until_idle(&cluster).await?;
@@ -82,7 +83,7 @@ async fn a_model_with_one_replica_answers_while_its_node_stops_returns_and_freez
     cluster.admin()?.set_placement(HEALTHY, 1).await?;
     let holder = only_holder(&cluster, 0).await?;
     let asked = (holder + 1) % 3;
-    let client = InferClient::of(cluster.nodes()[asked].grpc())?;
+    let client = InferClient::new(cluster.nodes()[asked].grpc())?;
 
     // No request is sent during the stop, so only the hand-over can have had the version loaded.
     let before = loads(&cluster);

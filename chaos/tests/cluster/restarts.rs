@@ -39,7 +39,7 @@ async fn a_node_that_comes_or_comes_back_denies_no_model_that_was_there_before()
 
 /// Sends requests repeatedly, from before the port is open until there is an answer.
 async fn first_answer(node: SocketAddr, model: &str) -> Result<()> {
-    let client = InferClient::of(node)?;
+    let client = InferClient::new(node)?;
     let give_up_at = Instant::now() + START_LIMIT;
     loop {
         let request = ModelInferRequest { model_name: model.to_owned(), ..healthy_request() };
@@ -65,7 +65,7 @@ async fn a_node_that_comes_back_alone_answers_for_what_it_knows_and_is_not_ready
     let ports = cluster.node(2).ports();
     cluster.start_again(2, ports, None).await?;
     first_answer(cluster.node(2).grpc(), HEALTHY).await?;
-    let client = InferClient::of(cluster.node(2).grpc())?;
+    let client = InferClient::new(cluster.node(2).grpc())?;
     let unknown = ModelInferRequest { model_name: "unknown".to_owned(), ..healthy_request() };
     let refused =
         tokio::time::timeout(HANG_LIMIT, client.infer(unknown)).await?.expect_err("nobody knows it");

@@ -56,7 +56,7 @@ pub(crate) async fn serve(
     cluster.version_ready(model, "v1", nodes, START_LIMIT).await?;
     // Each node uses the state that it has applied itself.
     for node in cluster.nodes() {
-        let client = InferClient::of(node.grpc())?;
+        let client = InferClient::new(node.grpc())?;
         wait::until("the node to know its route", HANG_LIMIT, || async {
             ensure!(client.model_ready(model).await?, "{model} is not ready there");
             Ok(())
@@ -113,7 +113,7 @@ fn request(model: &str, input: &str, datatype: &str, shape: Vec<i64>, raw: Vec<u
 pub(crate) struct InferClient(GrpcInferenceServiceClient<Channel>);
 
 impl InferClient {
-    pub(crate) fn of(node: SocketAddr) -> Result<Self> {
+    pub(crate) fn new(node: SocketAddr) -> Result<Self> {
         Ok(Self(GrpcInferenceServiceClient::new(channel(&node)?)))
     }
 
@@ -156,7 +156,7 @@ async fn a_run_that_hangs_is_ended_and_neither_its_model_nor_another_one_stops_a
     let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 1).await?;
     serve(&mut cluster, HANGING, "slow_loop", settings()).await?;
     serve(&mut cluster, HEALTHY, "matmul", wire::VersionSettings::default()).await?;
-    let client = InferClient::of(cluster.node(0).grpc())?;
+    let client = InferClient::new(cluster.node(0).grpc())?;
 
     let hanging = tokio::spawn({
         let client = client.clone();
@@ -190,7 +190,7 @@ async fn a_loop_without_end_holds_up_nobody_else_on_its_core() -> Result<()> {
     let grpc = cluster.node(0).grpc();
     let rest = cluster.node(0).rest();
     // Connections are assigned to the cores in turn.
-    let clients: Vec<InferClient> = (0..4).map(|_| InferClient::of(grpc)).collect::<Result<_>>()?;
+    let clients: Vec<InferClient> = (0..4).map(|_| InferClient::new(grpc)).collect::<Result<_>>()?;
     for client in &clients {
         client.infer(healthy_request()).await?;
     }
@@ -249,8 +249,8 @@ async fn a_version_that_breaks_down_again_and_again_is_left_out_until_it_works_a
     serve(&mut cluster, HANGING, "slow_loop", settings()).await?;
     let first = cluster.node(0).grpc();
     let second = cluster.node(1).grpc();
-    let client = InferClient::of(first)?;
-    let other = InferClient::of(second)?;
+    let client = InferClient::new(first)?;
+    let other = InferClient::new(second)?;
     let node_of = |response: &ModelInferResponse| match &response.parameters["starling_node"].parameter_choice
     {
         Some(ParameterChoice::StringParam(node)) => node.clone(),
@@ -292,7 +292,7 @@ async fn a_model_whose_only_copy_does_not_work_is_not_ready_and_its_node_is() ->
     let grpc = cluster.node(0).grpc();
     let rest = cluster.node(0).rest();
     let metrics = cluster.node(0).metrics();
-    let client = InferClient::of(grpc)?;
+    let client = InferClient::new(grpc)?;
     assert_eq!((get(rest, "/v2/models/hanging/ready")?, get(metrics, "/readyz")?), (200, 200));
 
     let hanging = tokio::spawn({
@@ -326,7 +326,7 @@ async fn more_than_can_be_done_is_refused_at_once_with_advice_and_the_rest_is_an
     let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 1).await?;
     serve(&mut cluster, HANGING, "slow_loop", wire::VersionSettings { max_run_time_ms: 0, ..settings() })
         .await?;
-    let client = InferClient::of(cluster.node(0).grpc())?;
+    let client = InferClient::new(cluster.node(0).grpc())?;
 
     let trips = trips_for(&client, Duration::from_millis(20)).await?;
     for _ in 0..5 {

@@ -61,7 +61,7 @@ async fn who_gives_up_over_either_protocol_leaves_the_queue_and_is_not_run() -> 
     serve(&mut cluster, HANGING, "slow_loop", with_queue(100)).await?;
     let rest = cluster.node(0).rest();
     let metrics = cluster.node(0).metrics();
-    let client = InferClient::of(cluster.node(0).grpc())?;
+    let client = InferClient::new(cluster.node(0).grpc())?;
 
     // The request runs for longer than this test.
     let ask = |trips| {
@@ -115,7 +115,7 @@ async fn the_urgent_go_first_also_where_another_node_runs_them() -> Result<()> {
     let metrics = nodes[holder].metrics();
 
     for asked in [holder, 1 - holder] {
-        let client = InferClient::of(cluster.nodes()[asked].grpc())?;
+        let client = InferClient::new(cluster.nodes()[asked].grpc())?;
         let trips = trips_for(&client, RUN).await?;
         let answered = Arc::new(AtomicUsize::new(0));
         let mut patient = JoinSet::new();
@@ -149,7 +149,7 @@ async fn the_urgent_go_first_also_where_another_node_runs_them() -> Result<()> {
 async fn what_one_node_has_no_room_for_is_answered_by_those_that_are_idle() -> Result<()> {
     let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 3).await?;
     serve(&mut cluster, HANGING, "slow_loop", with_queue(5)).await?;
-    let client = InferClient::of(cluster.node(0).grpc())?;
+    let client = InferClient::new(cluster.node(0).grpc())?;
     let trips = trips_for(&client, RUN).await?;
     let ask_at_once = async |requests: usize| -> Result<(BTreeMap<i64, usize>, usize)> {
         let mut answered = BTreeMap::new();

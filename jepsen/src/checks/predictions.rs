@@ -27,7 +27,7 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
         return CheckResult::new(TITLE, false, summary, violations);
     }
     let exemptions: Vec<Exemption<'_>> =
-        history.faults.iter().map(|fault| Exemption::of(history, fault)).collect();
+        history.faults.iter().map(|fault| Exemption::new(history, fault)).collect();
     let mut judged = 0;
     for prediction in &history.predictions {
         if exemptions.iter().any(|exemption| exemption.covers(prediction)) {
@@ -71,7 +71,7 @@ struct Exemption<'a> {
 }
 
 impl<'a> Exemption<'a> {
-    fn of(history: &RunHistory, fault: &'a FaultEvent) -> Self {
+    fn new(history: &RunHistory, fault: &'a FaultEvent) -> Self {
         let span =
             fault.began_ns.saturating_sub(HOLDER_MEMORY_NS)..fault.began_ns.saturating_add(HOLDER_MEMORY_NS);
         // A node that is cut off may load the model for itself, which does not make it the holder.

@@ -18,16 +18,16 @@ impl Bucket {
     }
 
     /// `(xxh3_64(salt ‖ 0x1F ‖ key) × 1,000,000) >> 64`.
-    pub fn of(salt: &[u8], key: &[u8]) -> Self {
+    pub fn from_key(salt: &[u8], key: &[u8]) -> Self {
         let mut hasher = Xxh3::new();
         hasher.update(salt);
         hasher.update(&[SEPARATOR]);
         hasher.update(key);
-        Self::of_hash(hasher.digest())
+        Self::from_hash(hasher.digest())
     }
 
     /// Expects a hash that is uniform over `u64`.
-    pub const fn of_hash(hash: u64) -> Self {
+    pub const fn from_hash(hash: u64) -> Self {
         Self(((hash as u128 * BUCKETS as u128) >> 64) as u32)
     }
 

@@ -28,7 +28,7 @@ pub fn remember(state: &State) -> Option<Command> {
 
 /// The id of the cluster that wrote a log entry; `None` if that is the present one.
 pub fn writer_of(state: &State, index: LogIndex) -> Option<ClusterId> {
-    let later_restores = state.resources.of_kind(&KIND.parse().ok()?).filter(|restore| restore.uid > index);
+    let later_restores = state.resources.for_kind(&KIND.parse().ok()?).filter(|restore| restore.uid > index);
     let name = &later_restores.min_by_key(|restore| restore.uid)?.key.name;
     Some(ClusterId::new(name.as_str().parse().ok()?))
 }

@@ -170,7 +170,7 @@ pub enum Rejection {
         /// Current revision.
         found: LogIndex,
     },
-    #[error("rollout '{rollout}': {field}: {}", .problem.of(.field))]
+    #[error("rollout '{rollout}': {field}: {}", .problem.for_field(.field))]
     InvalidRollout {
         rollout: RolloutName,
         /// Path of the field in the manifest.

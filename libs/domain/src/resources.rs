@@ -214,7 +214,7 @@ impl Resources {
         self.by_key.values()
     }
 
-    pub fn of_kind<'a>(&'a self, kind: &KindName) -> impl Iterator<Item = &'a Arc<Resource>> + use<'a> {
+    pub fn for_kind<'a>(&'a self, kind: &KindName) -> impl Iterator<Item = &'a Arc<Resource>> + use<'a> {
         // The empty name is invalid, and sorts before all others.
         let first = ResourceKey { kind: kind.clone(), name: ResourceName::before_all() };
         let kind = kind.clone();

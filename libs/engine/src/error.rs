@@ -121,7 +121,7 @@ pub enum DeclinedStatus {
 }
 
 impl DeclinedStatus {
-    pub fn of(status: u64) -> Option<Self> {
+    pub fn new(status: u64) -> Option<Self> {
         [Self::BadRequest, Self::Unprocessable].into_iter().find(|known| *known as u64 == status)
     }
 }

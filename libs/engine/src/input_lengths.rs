@@ -101,7 +101,7 @@ fn repeated(
         return Some(CheckedInput { shape, elements: input.elements, data: InputData::Raw(raw) });
     }
     let elements = element_count(&shape)?;
-    let given = Elements::of(data_type, &raw);
+    let given = Elements::new(data_type, &raw);
     let mut contents = Vec::new();
     for index in 0..elements {
         let mut rest = index;

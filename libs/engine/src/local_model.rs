@@ -114,13 +114,13 @@ impl LocalModel {
         max_batch: Option<u32>,
     ) -> Result<Self, LoadError> {
         let begun = Instant::now();
-        let kind = ModelKind::of(path).ok();
+        let kind = ModelKind::new(path).ok();
         let is_chain = kind.is_some_and(ModelKind::is_chain);
         let python = if kind.is_some_and(ModelKind::needs_python) { runtime.python() } else { None };
         let declared = max_batch.or_else(|| python?.declared_rows);
         let is_saved = python.is_some()
             && !is_chain
-            && matches!(PythonForm::of(path), Ok(Some(PythonForm::File(..) | PythonForm::Steps(_))));
+            && matches!(PythonForm::new(path), Ok(Some(PythonForm::File(..) | PythonForm::Steps(_))));
         let threads = if is_saved { runs.clamp(1, SAVED_MODEL_THREADS_MAX) } else { 1 };
         let settings = VersionSettings {
             max_batch: declared.unwrap_or(0),

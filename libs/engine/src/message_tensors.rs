@@ -100,7 +100,7 @@ pub fn round_to_floats(
 ) {
     let sent = input(request, index);
     let Some((from, raw)) = sent.data_type().zip(sent.raw) else { return };
-    let all = Elements::of(from, &raw);
+    let all = Elements::new(from, &raw);
     let numbers = all.iter().enumerate().map(|(position, element)| {
         if missing.contains(&position) {
             f64::NAN

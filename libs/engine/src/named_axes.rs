@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     /// Checks the inputs `ids [batch, tokens]`, `mask [batch, tokens]` and `image [batch, ?, ?]`.
-    fn of(ids: &[i64], mask: &[i64], image: &[i64]) -> Option<String> {
+    fn problem_with(ids: &[i64], mask: &[i64], image: &[i64]) -> Option<String> {
         let text = ["batch".to_owned(), "tokens".to_owned()];
         let pixels = ["batch".to_owned(), String::new(), String::new()];
         let inputs = [("ids", &text[..], ids), ("mask", &text[..], mask), ("image", &pixels[..], image)];
@@ -43,16 +43,16 @@ mod tests {
 
     #[test]
     fn inputs_that_disagree_are_named_with_the_axis_and_both_lengths() {
-        assert_eq!(of(&[2, 3], &[2, 3], &[2, 8, 9]), None);
-        assert_eq!(of(&[2, 3], &[], &[2, 8, 9]), None, "an input that may be left out");
+        assert_eq!(problem_with(&[2, 3], &[2, 3], &[2, 8, 9]), None);
+        assert_eq!(problem_with(&[2, 3], &[], &[2, 8, 9]), None, "an input that may be left out");
         assert_eq!(
-            of(&[2, 3], &[2, 4], &[2, 8, 9]).as_deref(),
+            problem_with(&[2, 3], &[2, 4], &[2, 8, 9]).as_deref(),
             Some(
                 "axis 'tokens' must be equally long wherever it occurs, and is 3 in input 'ids' and 4 in input 'mask'"
             )
         );
         assert_eq!(
-            of(&[2, 3], &[2, 3], &[5, 8, 9]).as_deref(),
+            problem_with(&[2, 3], &[2, 3], &[5, 8, 9]).as_deref(),
             Some(
                 "axis 'batch' must be equally long wherever it occurs, and is 2 in input 'ids' and 5 in input 'image'"
             )

@@ -37,7 +37,7 @@ pub(crate) struct OwnOutput<'a> {
 /// Has an entry for each matrix, and each other output that has classes. Blocking.
 pub(crate) fn of_model<'a>(outputs: impl Iterator<Item = OwnOutput<'a>>, path: &Path) -> Vec<OutputClasses> {
     let graph = LazyCell::new(|| {
-        matches!(ModelKind::of(path), Ok(ModelKind::Onnx)).then(|| graph_of(path)).flatten()
+        matches!(ModelKind::new(path), Ok(ModelKind::Onnx)).then(|| graph_of(path)).flatten()
     });
     let classes_of = |OwnOutput { spec, kind, width, classes }: OwnOutput<'_>| {
         let is_zip_map = matches!(kind, OutputKind::NumberedClasses | OutputKind::NamedClasses);

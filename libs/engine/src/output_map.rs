@@ -55,7 +55,7 @@ enum Written {
 
 impl OutputMap {
     /// `None` if the model at `path` has no map, or an earlier release has registered it without. Blocking.
-    pub(crate) fn of(path: &Path, registered: Option<&Signature>) -> Result<Option<Self>, String> {
+    pub(crate) fn new(path: &Path, registered: Option<&Signature>) -> Result<Option<Self>, String> {
         let text = std::fs::read_to_string(path.join(OPTIONS_FILE)).unwrap_or_default();
         let options: Value = serde_json::from_str(text.trim_start_matches('\u{feff}')).unwrap_or_default();
         let map = options.get(OUTPUT_MAP_OPTION).map(Self::parse).transpose();
@@ -144,7 +144,7 @@ impl OutputMap {
 /// The registered signature as the model's own engine sees it. It has no outputs if they are mapped, and the engine then
 /// declares those that it gives at a push. Blocking.
 pub(crate) fn for_engine<'a>(path: &Path, registered: &'a Signature) -> Cow<'a, Signature> {
-    match OutputMap::of(path, Some(registered)) {
+    match OutputMap::new(path, Some(registered)) {
         Ok(Some(_)) => Cow::Owned(Signature { outputs: Vec::new(), ..registered.clone() }),
         _ => Cow::Borrowed(registered),
     }
@@ -222,7 +222,7 @@ impl MappedOutput {
             (Some(element), _) => return Err(format!("a row of '{from}' has no element {}", element + 1)),
         };
         shape.extend(self.adds_axis.then_some(1));
-        let all = Elements::of(own.data_type, &own.raw);
+        let all = Elements::new(own.data_type, &own.raw);
         let values = all.iter().skip(first).step_by(step).map(|element| match own.data_type {
             DataType::Bytes if element == MISSING_TEXT => Scalar::Null,
             DataType::Bytes => str::from_utf8(element).map_or(Scalar::Bytes(element), Scalar::Text),
@@ -254,7 +254,7 @@ pub fn column_of<'a>(
     } else {
         contents.raw.into()
     };
-    Some(OutputColumn::of_raw(data_type, shape, raw))
+    Some(OutputColumn::from_raw(data_type, shape, raw))
 }
 
 #[cfg(test)]

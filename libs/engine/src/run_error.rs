@@ -39,7 +39,7 @@ pub enum RunError {
 
 impl From<ort::Error> for RunError {
     fn from(error: ort::Error) -> Self {
-        Self::of_runtime(error.code(), &error.to_string())
+        Self::from_runtime(error.code(), &error.to_string())
     }
 }
 
@@ -102,7 +102,7 @@ impl RunError {
         matches!(self, Self::Failed(reason) if reason.to_string().contains(LACKS_MEMORY))
     }
 
-    fn of_runtime(code: ErrorCode, text: &str) -> Self {
+    fn from_runtime(code: ErrorCode, text: &str) -> Self {
         let error = Self::by_operator(code, text);
         match MEMORY_ERRORS.iter().find(|(words, _)| text.contains(words)) {
             Some((_, remedy)) => {
@@ -201,7 +201,7 @@ mod tests {
             ),
         ];
         for (code, quoted, expected) in refused {
-            let RunError::Invalid(reason) = RunError::of_runtime(code, quoted) else { panic!("{quoted}") };
+            let RunError::Invalid(reason) = RunError::from_runtime(code, quoted) else { panic!("{quoted}") };
             assert_eq!(reason.with_quotation(), expected);
             assert!(reason.has_quotation());
         }
@@ -210,7 +210,7 @@ mod tests {
     #[test]
     fn a_guard_reports_the_reason_in_its_name() {
         let text = "Non-zero status code returned while running Reshape node. Name:'starling: no negative value in 'ids'' Status Message: A dimension cannot be less than -1, got -2";
-        let error = RunError::of_runtime(ErrorCode::GenericFailure, text);
+        let error = RunError::from_runtime(ErrorCode::GenericFailure, text);
         assert_eq!(error, RunError::Invalid("no negative value in 'ids'".into()));
     }
 
@@ -227,7 +227,7 @@ mod tests {
             ),
         ];
         for (quoted, expected) in failed {
-            let error = RunError::of_runtime(ErrorCode::GenericFailure, quoted);
+            let error = RunError::from_runtime(ErrorCode::GenericFailure, quoted);
             assert!(
                 matches!(&error, RunError::Failed(reason) if reason.with_quotation() == expected),
                 "{error:?}"
@@ -238,7 +238,7 @@ mod tests {
     #[test]
     fn a_lack_of_memory_is_not_the_callers_fault_and_names_the_option() {
         let error = |cause: &str| {
-            RunError::of_runtime(
+            RunError::from_runtime(
                 ErrorCode::InvalidArgument,
                 &format!("{OPERATOR_FAILED}Conv node. {ITS_REASON}{cause}"),
             )

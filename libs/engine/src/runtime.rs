@@ -300,7 +300,7 @@ impl EngineContext {
     pub fn prefers_cpu(&self, path: &Path) -> bool {
         self.devices().contains(&Device::Cpu)
             && self.devices().iter().any(|device| device.is_gpu())
-            && matches!(ModelKind::of(path), Ok(ModelKind::Onnx))
+            && matches!(ModelKind::new(path), Ok(ModelKind::Onnx))
             && GpuOptions::read(path).is_ok_and(|options| options.is_empty())
             && has_operator(path, ENSEMBLE)
     }

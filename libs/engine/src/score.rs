@@ -82,11 +82,16 @@ pub fn find_output(
         let known = if floats.is_empty() { "none".to_owned() } else { listed(&floats) };
         return Err(ScoreError::NotFloat { wanted: wanted.to_owned(), known });
     };
-    Ok(Score::of(outputs, classes, output, reference.column(of_columns(classes, reference.output))?))
+    Ok(Score::compute(outputs, classes, output, reference.column(of_columns(classes, reference.output))?))
 }
 
 impl Score {
-    fn of(outputs: &[TensorSpec], classes: &[OutputClasses], output: usize, column: Option<usize>) -> Self {
+    fn compute(
+        outputs: &[TensorSpec],
+        classes: &[OutputClasses],
+        output: usize,
+        column: Option<usize>,
+    ) -> Self {
         let name = &outputs[output].name;
         let class = match column {
             Some(column) => of_columns(classes, name).get(column).map(String::as_str),
@@ -147,7 +152,7 @@ fn to_rank_by(outputs: &[TensorSpec], classes: &[OutputClasses]) -> Result<Score
     };
     let candidates = || named.iter().map(|class| crate::output_ref::by_class(&spec.name, class)).collect();
     column
-        .map(|column| Score::of(outputs, classes, output, Some(column)))
+        .map(|column| Score::compute(outputs, classes, output, Some(column)))
         .ok_or_else(|| ScoreError::Unclear(candidates()))
 }
 
@@ -162,7 +167,7 @@ fn only(
     is_it: impl Fn(&TensorSpec) -> bool,
 ) -> Result<Score, ScoreError> {
     match Vec::from_iter((0..outputs.len()).filter(|output| is_it(&outputs[*output])))[..] {
-        [output] => Ok(Score::of(outputs, classes, output, None)),
+        [output] => Ok(Score::compute(outputs, classes, output, None)),
         ref several => {
             Err(ScoreError::Unclear(several.iter().map(|output| outputs[*output].name.clone()).collect()))
         }

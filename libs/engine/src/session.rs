@@ -90,7 +90,7 @@ impl ModelSession {
     /// Loads a model from its file or folder. Blocking. Errors are the engine's own reasons, without the
     /// path.
     pub fn open(runtime: &EngineContext, path: &Path, options: &SessionOptions) -> Result<Self, LoadError> {
-        let map = OutputMap::of(path, runtime.registered())?;
+        let map = OutputMap::new(path, runtime.registered())?;
         if map.is_some() && runtime.lowest_level < OUTPUT_MAP_SINCE {
             return Err("some nodes run a release without the option outputs; upgrade all nodes first"
                 .to_owned()
@@ -107,8 +107,8 @@ impl ModelSession {
         {
             return too_early("a shape in the option outputs");
         }
-        let is_remote = matches!(ModelKind::of(path), Ok(ModelKind::Remote));
-        if !is_remote && runtime.registered().is_none() && !DeclaredInputs::of(path)?.is_empty() {
+        let is_remote = matches!(ModelKind::new(path), Ok(ModelKind::Remote));
+        if !is_remote && runtime.registered().is_none() && !DeclaredInputs::new(path)?.is_empty() {
             return Err("the option inputs is only for a remote version".to_owned().into());
         }
         if is_remote {
@@ -180,7 +180,7 @@ impl ModelSession {
         let gpu_options =
             if options.device.is_gpu() { GpuOptions::read(path)? } else { GpuOptions::default() };
         gpu_options.allows(options.device)?;
-        let kind = ModelKind::of(path).map_err(|error| without_path(&error.to_string(), path))?;
+        let kind = ModelKind::new(path).map_err(|error| without_path(&error.to_string(), path))?;
         if runtime.registered().is_none() {
             native::check_requested_engine(path, if kind.needs_python() { ModelKind::Python } else { kind })?;
         }

@@ -123,7 +123,7 @@ pub(crate) fn read(
     {
         finding.influence = chain.row_influence(runtime.custom_op_libraries().is_empty());
     }
-    let needs_python = ModelKind::of(path).is_ok_and(ModelKind::needs_python);
+    let needs_python = ModelKind::new(path).is_ok_and(ModelKind::needs_python);
     if session.loss().is_some() {
         // The trial took too long, and has ended the process.
         session = ModelSession::open(&runtime.like(&session), path, &options)?;
@@ -245,7 +245,7 @@ pub(crate) fn inspection_options(
     path: &Path,
     settings: &VersionSettings,
 ) -> SessionOptions {
-    match ModelKind::of(path) {
+    match ModelKind::new(path) {
         Ok(ModelKind::Python) => {}
         Ok(ModelKind::Chain { .. }) => {
             return SessionOptions {

@@ -87,12 +87,12 @@ pub(crate) struct EnclosingTable {
 
 impl EnclosingTable {
     /// Follows links, and creates nothing.
-    pub(crate) async fn of(address: &str, kinds: &[TableKind]) -> Result<Option<Self>, RowsError> {
+    pub(crate) async fn new(address: &str, kinds: &[TableKind]) -> Result<Option<Self>, RowsError> {
         Self::within_levels(address, kinds, usize::MAX).await
     }
 
-    /// Like [`Self::of`]. In a bucket it skips the folders that are `checked`, and adds the others at once.
-    pub(crate) fn of_unchecked<'a>(
+    /// Like [`Self::new`]. In a bucket it skips the folders that are `checked`, and adds the others at once.
+    pub(crate) fn from_unchecked<'a>(
         address: &'a str,
         kinds: &'a [TableKind],
         checked: &mut BTreeSet<&'a str>,
@@ -108,9 +108,9 @@ impl EnclosingTable {
         levels: usize,
     ) -> Result<Option<Self>, RowsError> {
         if !is_in_bucket(address) {
-            return Ok(Self::of_path(Path::new(address), kinds));
+            return Ok(Self::from_path(Path::new(address), kinds));
         }
-        let (bucket, path) = ObjectBucket::of(address)?;
+        let (bucket, path) = ObjectBucket::new(address)?;
         let segments = Vec::from_iter(path.split('/').filter(|segment| !segment.is_empty()));
         let candidates = (0..=segments.len())
             .rev()
@@ -125,7 +125,7 @@ impl EnclosingTable {
         }))
     }
 
-    pub(crate) fn of_path(written: &Path, kinds: &[TableKind]) -> Option<Self> {
+    pub(crate) fn from_path(written: &Path, kinds: &[TableKind]) -> Option<Self> {
         let real = real_path(written)?;
         let (root, kind) =
             real.ancestors().find_map(|root| Some((root, *kinds.iter().find(|it| it.is_at(root))?)))?;
@@ -264,7 +264,7 @@ mod tests {
             ("hudi/a.parquet", Some((TableKind::Hudi, "hudi", "a.parquet"))),
             ("plain/dt=1/", None),
         ] {
-            let found = EnclosingTable::of_path(&at(address), TableKind::ALL);
+            let found = EnclosingTable::from_path(&at(address), TableKind::ALL);
             let found =
                 found.map(|it| (it.kind, real_path(Path::new(&it.root)).unwrap(), it.inside.join("/")));
             assert_eq!(

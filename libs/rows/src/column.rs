@@ -31,7 +31,7 @@ pub(crate) struct Traits {
 }
 
 impl Traits {
-    pub(crate) fn of(field: &Field) -> Self {
+    pub(crate) fn new(field: &Field) -> Self {
         let get = |key: &str| field.metadata().get(key).cloned();
         Self {
             odd_value: get(ODD_VALUE),

@@ -43,7 +43,7 @@ pub struct Feature {
 }
 
 impl Feature {
-    fn of(values: ColumnValues) -> Self {
+    fn new(values: ColumnValues) -> Self {
         Self { values, missing: 0, measured: None }
     }
 
@@ -136,7 +136,7 @@ async fn for_each_column(
 impl FeatureSet {
     fn add(&mut self, name: &str, column: &ArrayRef, kind: Option<&Kind>) -> Result<(), RowsError> {
         if let Some(kind) = kind.into_iter().chain([&Kind::Bytes]).find(|kind| kind.fits(column)) {
-            let nothing = || Feature::of(ColumnValues::Numbers(Vec::new()));
+            let nothing = || Feature::new(ColumnValues::Numbers(Vec::new()));
             return self.by_name.entry(name.to_owned()).or_insert_with(nothing).measure(
                 kind,
                 column,
@@ -175,7 +175,7 @@ impl FeatureSet {
         let known = self
             .by_name
             .entry(name.to_owned())
-            .or_insert_with(|| Feature::of(ColumnValues::Categories(BTreeMap::new())));
+            .or_insert_with(|| Feature::new(ColumnValues::Categories(BTreeMap::new())));
         // Models without missing values get an empty string for one, and the inference log may have either.
         let present = || texts.as_string::<i32>().iter().flatten().filter(|text| !text.is_empty());
         known.missing += (texts.len() - present().count()) as u64;
@@ -206,7 +206,7 @@ impl FeatureSet {
 }
 
 fn push(features: &mut BTreeMap<String, Feature>, name: String, number: Option<f64>) {
-    let nothing = || Feature::of(ColumnValues::Numbers(Vec::new()));
+    let nothing = || Feature::new(ColumnValues::Numbers(Vec::new()));
     let known = features.entry(name).or_insert_with(nothing);
     match (&mut known.values, number.filter(|number| number.is_finite())) {
         (ColumnValues::Numbers(numbers), Some(number)) => numbers.push(number),
@@ -300,7 +300,7 @@ mod tests {
         let drifted = |before: &FeatureSet, now: &FeatureSet| {
             let [before, now] = [before, now].map(|it| &it.by_name["x"].measured.as_ref().unwrap().by_name);
             let has_drifted = |name: &&String| {
-                let drift = Summary::of(&before[*name], 64).drift(60, &now[*name]).unwrap().unwrap();
+                let drift = Summary::new(&before[*name], 64).drift(60, &now[*name]).unwrap().unwrap();
                 drift.beyond_chance(before.len()).has_drifted
             };
             Vec::from_iter(before.keys().filter(has_drifted).cloned())

@@ -68,7 +68,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_file_has_no_name_below_itself_and_a_folder_has_all_of_its_files() {
-        let (bucket, _) = ObjectBucket::of("memory:///").unwrap();
+        let (bucket, _) = ObjectBucket::new("memory:///").unwrap();
         for (path, content) in
             [("models/a/model.onnx", "12"), ("models/a/golden/one.json", "{}"), ("models/ab", "3")]
         {

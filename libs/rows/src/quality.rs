@@ -159,7 +159,7 @@ impl RowReceiver for ScoreCollector {
 
 impl ScoreCollector {
     /// Returns the model to score the rows with, and the receiver for its results.
-    pub fn of(model: Arc<dyn RowModel>, outputs: MeasuredOutputs) -> (Arc<dyn RowModel>, Self) {
+    pub fn from_model(model: Arc<dyn RowModel>, outputs: MeasuredOutputs) -> (Arc<dyn RowModel>, Self) {
         let quality = Self::new(model.outputs().iter().map(|output| output.name.clone()).collect(), outputs);
         (one_column_per_output(model, Arc::clone(&quality.class_names)), quality)
     }

@@ -76,11 +76,11 @@ pub(crate) struct ObjectBucket {
 
 impl ObjectBucket {
     /// Splits an address into the bucket and the path in it.
-    pub(crate) fn of(address: &str) -> Result<(Self, &str), RowsError> {
+    pub(crate) fn new(address: &str) -> Result<(Self, &str), RowsError> {
         Self::with_overrides(address, &[])
     }
 
-    /// Works like [`Self::of`], with variables that replace those of the environment.
+    /// Works like [`Self::new`], with variables that replace those of the environment.
     pub(crate) fn with_overrides<'a>(
         address: &'a str,
         overrides: &[(String, String)],
@@ -285,7 +285,7 @@ impl Folder {
         let wrong = |error: &dyn ToString| RowsError::file(address, error.to_string());
         let name = address.trim_end_matches('/').to_owned();
         if is_in_bucket(address) {
-            let (bucket, path) = ObjectBucket::of(address)?;
+            let (bucket, path) = ObjectBucket::new(address)?;
             let path = path.trim_end_matches('/');
             let url = bucket.url.join(&format!("{path}/")).map_err(|error| wrong(&error))?;
             let prefix = StorePath::parse(path).map_err(|error| wrong(&error))?;
@@ -322,7 +322,7 @@ impl Folder {
     pub(crate) fn bucket(&self) -> Result<Option<ObjectBucket>, RowsError> {
         match self.local {
             Some(_) => Ok(None),
-            None => ObjectBucket::of(self.url.as_str()).map(|(bucket, _)| Some(bucket)),
+            None => ObjectBucket::new(self.url.as_str()).map(|(bucket, _)| Some(bucket)),
         }
     }
 

@@ -23,10 +23,10 @@ pub(crate) enum ColumnType {
 
 impl ColumnType {
     /// The narrowest type that fits all values; text if all are missing.
-    pub(crate) fn of<'a>(values: impl Iterator<Item = &'a str>) -> Self {
+    pub(crate) fn new<'a>(values: impl Iterator<Item = &'a str>) -> Self {
         let (long, others): (Vec<&str>, Vec<&str>) =
             values.filter(|text| !is_missing(text)).partition(|text| is_too_long(text));
-        let types = others.into_iter().map(Self::of_one);
+        let types = others.into_iter().map(Self::from_one);
         match types.reduce(Self::wide_enough_for) {
             // Among fractions, a very long number is just large. Otherwise it is an identifier, such as an
             // account.
@@ -45,7 +45,7 @@ impl ColumnType {
         }
     }
 
-    fn of_one(text: &str) -> Self {
+    fn from_one(text: &str) -> Self {
         if boolean(text).is_some() {
             Self::Boolean
         } else if is_name_in_digits(text) {
@@ -196,7 +196,7 @@ mod tests {
             (&["1,5"], ColumnType::Text),
             (&["", ""], ColumnType::Text),
         ] {
-            assert_eq!(ColumnType::of(values.iter().copied()), expected, "{values:?}");
+            assert_eq!(ColumnType::new(values.iter().copied()), expected, "{values:?}");
         }
     }
 

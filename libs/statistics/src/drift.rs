@@ -254,7 +254,7 @@ mod tests {
     use super::*;
 
     fn drift(reference: &ColumnValues, current: &ColumnValues) -> Option<Drift> {
-        Summary::of(reference, 64).drift(category_counts(reference).values().sum(), current).unwrap()
+        Summary::new(reference, 64).drift(category_counts(reference).values().sum(), current).unwrap()
     }
 
     fn counts(counts: &[(&str, u64)]) -> ColumnValues {

@@ -27,7 +27,7 @@ enum CellValue {
 }
 
 impl CellValue {
-    fn of(text: &[u8]) -> Option<Self> {
+    fn new(text: &[u8]) -> Option<Self> {
         let text = str::from_utf8(text).ok()?.trim();
         let number = || text.parse::<f64>().ok().filter(|number| number.is_finite());
         let boolean = text.to_ascii_lowercase().parse().ok().map(Self::Boolean);
@@ -71,7 +71,7 @@ impl<'a> FromIterator<&'a [u8]> for KnownCategories {
         for category in &exact {
             let entry = by_trimmed.entry(category.trim_ascii().into());
             entry.and_modify(|only| *only = None).or_insert_with(|| Some(category.clone()));
-            if let Some(value) = CellValue::of(category) {
+            if let Some(value) = CellValue::new(category) {
                 by_value
                     .entry(value)
                     .and_modify(|only| *only = None)
@@ -96,7 +96,7 @@ impl KnownCategories {
         }
         let by_value = || {
             let value =
-                CellValue::of(cell).filter(|value| cells == Cells::OfWorkbook && value.is_written_as(cell));
+                CellValue::new(cell).filter(|value| cells == Cells::OfWorkbook && value.is_written_as(cell));
             self.by_value.get(&value?)
         };
         match self.by_trimmed.get(cell.trim_ascii()).or_else(by_value) {

@@ -24,7 +24,7 @@ enum Layout {
 
 impl<'a> Elements<'a> {
     /// If the contents do not fit the type, only the elements that are complete count.
-    pub fn of(data_type: DataType, raw: &'a [u8]) -> Self {
+    pub fn new(data_type: DataType, raw: &'a [u8]) -> Self {
         let layout = match data_type.element_bytes() {
             Some(size) => Layout::Fixed(size),
             None => Layout::Offsets(bytes_elements::starts(raw)),

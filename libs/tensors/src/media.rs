@@ -24,7 +24,7 @@ pub enum ImageFormat {
 }
 
 impl ImageFormat {
-    pub fn of(bytes: &[u8]) -> Option<Self> {
+    pub fn new(bytes: &[u8]) -> Option<Self> {
         Some(match bytes {
             [0xff, 0xd8, 0xff, ..] => Self::Jpeg,
             [0x89, b'P', b'N', b'G', ..] => Self::Png,
@@ -48,7 +48,7 @@ impl ImageFormat {
 
 pub fn kind_of(bytes: &[u8]) -> MediaKind {
     // A text may begin like a GIF, and a dark bitmap may be valid UTF-8.
-    match (ImageFormat::of(bytes), str::from_utf8(bytes).is_ok()) {
+    match (ImageFormat::new(bytes), str::from_utf8(bytes).is_ok()) {
         (Some(format), is_utf8) if !is_utf8 || bytes.contains(&0) => MediaKind::Image(format),
         (_, true) => MediaKind::Text,
         (_, false) => MediaKind::Other,

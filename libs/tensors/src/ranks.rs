@@ -19,7 +19,7 @@ pub enum ItemId<'a> {
 
 impl<'a> ItemId<'a> {
     /// A list stands for its first element, as in a column of the shape `[rows, 1]`.
-    pub fn of_json(mut value: Json<'a>) -> Self {
+    pub fn from_json(mut value: Json<'a>) -> Self {
         if value.kind() == JsonKind::List {
             value = value.elements().next().unwrap_or(Json::NULL);
         }
@@ -39,7 +39,7 @@ impl<'a> ItemId<'a> {
         }
     }
 
-    pub fn of_element(data_type: DataType, element: &'a [u8]) -> Self {
+    pub fn from_element(data_type: DataType, element: &'a [u8]) -> Self {
         let exact_bits = match data_type {
             DataType::Bf16 => 8,
             DataType::Fp16 => 11,
@@ -114,15 +114,15 @@ mod tests {
             ("null", ItemId::Missing),
             ("NaN", ItemId::Missing),
         ] {
-            assert_eq!(ItemId::of_json(Json::parse(written.as_bytes()).unwrap()), expected, "{written}");
+            assert_eq!(ItemId::from_json(Json::parse(written.as_bytes()).unwrap()), expected, "{written}");
         }
-        let single = |number: f32| ItemId::of_element(DataType::Fp32, &number.to_le_bytes()).into_owned();
+        let single = |number: f32| ItemId::from_element(DataType::Fp32, &number.to_le_bytes()).into_owned();
         assert_eq!(
             [16_777_215.0, 16_777_217.0, -0.0].map(single),
             [text("16777215"), ItemId::Rounded, text("0")]
         );
         assert_eq!(
-            ItemId::of_element(DataType::Uint64, &u64::MAX.to_le_bytes()),
+            ItemId::from_element(DataType::Uint64, &u64::MAX.to_le_bytes()),
             text("18446744073709551615")
         );
     }

@@ -47,7 +47,7 @@ pub fn client_config(
 
 /// The authority that signs the certificates. Clients need its certificate.
 pub fn authority(secret: &ClusterSecret) -> Result<Authority, BadCertificate> {
-    Authority::of(secret, AUTHORITY).map_err(|error| BadCertificate::NotMade("authority", error.to_string()))
+    Authority::new(secret, AUTHORITY).map_err(|error| BadCertificate::NotMade("authority", error.to_string()))
 }
 
 /// Writes a file that only its owner can read. Fails if the file exists.

@@ -12,7 +12,7 @@ pub struct Deliveries(BTreeMap<(String, u64, String), LastDelivery>);
 
 impl Deliveries {
     /// `changes` are those of contacts, the oldest first.
-    pub fn of<'a>(changes: impl IntoIterator<Item = &'a ResourceChange>) -> Self {
+    pub fn new<'a>(changes: impl IntoIterator<Item = &'a ResourceChange>) -> Self {
         let mut answers = BTreeMap::new();
         for change in changes.into_iter().filter(|change| change.about == LAST_MESSAGE) {
             let Ok(delivery) = serde_json::from_str::<LastDelivery>(&change.json) else { continue };
@@ -111,7 +111,7 @@ mod tests {
                 json!({ "state": state, "why": why, "revision": 1, "entry": entry, "thread": thread });
             detail(name, LAST_MESSAGE, entry + 1, &delivery)
         };
-        let answers = Deliveries::of(&[
+        let answers = Deliveries::new(&[
             delivery("works", 9, "notTold", "no answer within 20s"),
             delivery("works", 9, "told", ""),
             delivery("refuses", 9, "notTold", "it answered with 403 Forbidden"),

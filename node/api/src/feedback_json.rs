@@ -138,7 +138,7 @@ fn item_of(item: Item, defaults: &ItemDefaults) -> Result<FeedbackItem, String> 
 /// Reads an id by the same rule as a request.
 fn item_id(written: &RawValue) -> Option<String> {
     let value = Json::parse(written.get().as_bytes()).ok().filter(|it| it.kind() != JsonKind::List)?;
-    String::from_utf8(ItemId::of_json(value).text()?.to_vec()).ok()
+    String::from_utf8(ItemId::from_json(value).text()?.to_vec()).ok()
 }
 
 fn in_words(error: &serde_json::Error) -> String {

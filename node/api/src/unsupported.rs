@@ -15,7 +15,7 @@ pub enum Unsupported {
 
 impl Unsupported {
     /// Creates the error. `part` is the part of the request that asks for the feature.
-    pub fn of(self, part: &str) -> InferError {
+    pub fn error_for(self, part: &str) -> InferError {
         InferError::Unimplemented(format!("{part}: {}", self.text()))
     }
 

@@ -88,7 +88,7 @@ impl LocalArtifact {
     }
 
     /// Reads the model at `path` with the samples and options of a version, whose files are relative to `folder`.
-    pub fn of_version(path: &Path, spec: &VersionSpec, folder: &Path) -> Result<Self, CliError> {
+    pub fn from_version(path: &Path, spec: &VersionSpec, folder: &Path) -> Result<Self, CliError> {
         let golden: Vec<PathBuf> = spec.golden.iter().flatten().map(|sample| folder.join(sample)).collect();
         let sample = spec.sample.as_ref().map(|sample| folder.join(sample));
         let predictions = spec.sample_predictions.as_ref().map(|table| folder.join(table));
@@ -97,13 +97,13 @@ impl LocalArtifact {
     }
 
     /// The files of a version that the service with this name answers.
-    pub fn of_remote(name: &str, spec: &VersionSpec, folder: &Path) -> Result<Self, CliError> {
+    pub fn from_remote(name: &str, spec: &VersionSpec, folder: &Path) -> Result<Self, CliError> {
         let unwritten =
             |error: io::Error| CliError::Local(format!("no temporary file can be written: {error}"));
         let own = TempDir::new().map_err(unwritten)?;
         let text = serde_json::json!(RemoteFile { remote: name.to_owned() }).to_string();
         std::fs::write(own.path().join(REMOTE_FILE), text).map_err(unwritten)?;
-        let artifact = Self::of_version(own.path(), spec, folder)?;
+        let artifact = Self::from_version(own.path(), spec, folder)?;
         Ok(Self { _folder: Some(Arc::new(own)), ..artifact })
     }
 
@@ -125,22 +125,22 @@ impl LocalArtifact {
         declared: Declared,
     ) -> Result<Self, CliError> {
         if declared == Declared::Text && sample.is_none() {
-            let contents = Contents::of_text_model(path, golden);
+            let contents = Contents::from_text_model(path, golden);
             let contents =
                 contents.map_err(|error| CliError::Local(format!("{}: {error}", path.display())))?;
-            return Self::of(Source::Bundle(contents));
+            return Self::new(Source::Bundle(contents));
         }
         if declared == Declared::Nothing
             && let Some(name) = nested_model::find(path)?
         {
             let choice = nested_model::remark(&name);
-            let options = ModelOptions::of_steps(Some(vec![name]));
+            let options = ModelOptions::from_steps(Some(vec![name]));
             return Ok(Self {
                 choice: Some(choice),
                 ..Self::read_with_options(path, golden, sample, &options)?
             });
         }
-        let artifact = Self::of(source_of(path, golden, sample, declared == Declared::Steps)?)?;
+        let artifact = Self::new(source_of(path, golden, sample, declared == Declared::Steps)?)?;
         let unused = if declared == Declared::Steps { None } else { bundle::unused_code(path) };
         Ok(Self { unused, ..artifact })
     }
@@ -162,7 +162,7 @@ impl LocalArtifact {
         let mut contents = match self.source {
             Source::Bundle(contents) => contents,
             Source::InCluster => return Ok(self),
-            Source::File(path) => Contents::of(&path, &[])
+            Source::File(path) => Contents::new(&path, &[])
                 .map_err(|error| CliError::Local(format!("{}: {error}", path.display())))?,
         };
         if options.has_text_options()
@@ -198,7 +198,7 @@ impl LocalArtifact {
             declares_inputs,
             names_classes,
             _options_file: Some(Arc::new(file)),
-            ..Self::of(Source::Bundle(contents))?
+            ..Self::new(Source::Bundle(contents))?
         })
     }
 
@@ -209,7 +209,7 @@ impl LocalArtifact {
         let mut contents = match &self.source {
             Source::Bundle(contents) => contents.clone(),
             Source::InCluster => return Ok(self),
-            Source::File(path) => Contents::of(path, &[])
+            Source::File(path) => Contents::new(path, &[])
                 .map_err(|error| CliError::Local(format!("{}: {error}", path.display())))?,
         };
         if !contents.is_saved_by_python() {
@@ -225,7 +225,7 @@ impl LocalArtifact {
             return Err(refuse("is no file"));
         }
         contents.add_sample_predictions(&name, table);
-        let Self { source, sha256, size_bytes, .. } = Self::of(Source::Bundle(contents))?;
+        let Self { source, sha256, size_bytes, .. } = Self::new(Source::Bundle(contents))?;
         Ok(Self { source, sha256, size_bytes, ..self })
     }
 
@@ -233,7 +233,7 @@ impl LocalArtifact {
         matches!(&self.source, Source::Bundle(it) if it.is_saved_by_python() && it.has_sample_predictions())
     }
 
-    fn of(source: Source) -> Result<Self, CliError> {
+    fn new(source: Source) -> Result<Self, CliError> {
         let mut counted = Counted { hasher: Sha256::new(), size_bytes: 0 };
         source.write_to(&mut counted)?;
         Ok(Self {
@@ -346,7 +346,7 @@ fn source_of(
         let reason = "is a bundle already; put the samples into it, or push the folder it was made of";
         return Err(CliError::Local(format!("{} {reason}", path.display())));
     }
-    let read = if has_steps && path.is_dir() { Contents::of_steps } else { Contents::of };
+    let read = if has_steps && path.is_dir() { Contents::from_steps } else { Contents::new };
     let mut contents = match read(path, golden) {
         Ok(contents) => contents,
         Err(BundleError::Io { path: missing, source }) => {
@@ -358,7 +358,7 @@ fn source_of(
     if let Some(sample) = sample {
         let takes_one = has_steps
             || matches!(
-                ModelKind::of(path).map_err(wrong)?,
+                ModelKind::new(path).map_err(wrong)?,
                 ModelKind::Python | ModelKind::Remote | ModelKind::Chain { needs_python: true }
             );
         // The code of an MLflow model is called like that too.

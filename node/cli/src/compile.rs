@@ -53,7 +53,7 @@ pub async fn run(args: CompileArgs) -> Result<(), CliError> {
 }
 
 async fn compile(args: &CompileArgs) -> Result<(), CliError> {
-    let options = ModelOptions::of_steps(args.steps.clone());
+    let options = ModelOptions::from_steps(args.steps.clone());
     let model = Box::pin(push_from::local_model_or_steps(&args.model, &options, args.trust_code)).await?;
     let mut read =
         model.steps.iter().flat_map(|steps| &steps.files).map(Path::new).chain([model.path.as_path()]);

@@ -49,7 +49,7 @@ pub async fn run(args: LoginArgs) -> Result<(), CliError> {
         (None, Some(KnownSecrets { secrets, file, is_explicit })) => {
             login.authority = authorities(&secrets)?.into_iter().map(|authority| authority.pem).collect();
             login.secret_file = std::path::absolute(file).ok();
-            UserAuth::of_secrets(&secrets, is_explicit)?
+            UserAuth::from_secrets(&secrets, is_explicit)?
         }
         (None, None) => {
             let problem = "no token: give it on standard input (`starling login URL < token`) or in STARLING_TOKEN; `starling token create` makes one";

@@ -187,8 +187,8 @@ async fn push_source(server: &str, args: &PushArgs, source: &ModelSource) -> Res
 
 async fn push_file(server: &str, args: &PushArgs, local: &LocalCopy) -> Result<(), CliError> {
     let mut file = match &args.remote {
-        Some(name) => LocalArtifact::of_remote(name, &args.version, Path::new(""))?,
-        None => LocalArtifact::of_version(&local.path, &args.version, Path::new(""))?,
+        Some(name) => LocalArtifact::from_remote(name, &args.version, Path::new(""))?,
+        None => LocalArtifact::from_version(&local.path, &args.version, Path::new(""))?,
     };
     file.origin =
         local.source.as_ref().map(|source| model_sources::origin(source, args.version.adds_files()));

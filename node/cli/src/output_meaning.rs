@@ -33,5 +33,5 @@ fn meaning(quality: &Quality, version: &Version) -> String {
             optional: false,
         })
     });
-    Meaning::of(quality, &Vec::from_iter(outputs), &classes).describe()
+    Meaning::new(quality, &Vec::from_iter(outputs), &classes).describe()
 }

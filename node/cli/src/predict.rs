@@ -74,7 +74,7 @@ pub struct PredictArgs {
 pub async fn run(server: &str, args: PredictArgs) -> Result<(), CliError> {
     let file = match &args.input {
         Some(path) => RequestFile::read(path).map(Some),
-        None => Ok(args.image.is_empty().then(|| RequestFile::of_texts(args.text))),
+        None => Ok(args.image.is_empty().then(|| RequestFile::from_texts(args.text))),
     };
     let read = |path: &PathBuf| match std::fs::read(path) {
         Ok(image) => Ok(Bytes::from(image)),

@@ -37,7 +37,7 @@ impl LocalCopy {
         Self { path: path.to_owned(), source: None, steps: None, _folders: Vec::new() }
     }
 
-    pub fn of_steps(steps: StepFiles) -> Self {
+    pub fn from_steps(steps: StepFiles) -> Self {
         let at = Self::at(steps.folder.path());
         Self { steps: Some(steps), ..at }
     }

@@ -76,7 +76,7 @@ impl RequestFile {
     }
 
     /// Takes texts from the command line, for the only input of a model.
-    pub(super) fn of_texts(texts: Vec<String>) -> Self {
+    pub(super) fn from_texts(texts: Vec<String>) -> Self {
         Self { path: PathBuf::from("--text"), text: Value::from(texts).to_string(), schema: None }
     }
 
@@ -265,12 +265,13 @@ mod tests {
     #[test]
     fn texts_of_the_command_line_go_to_the_only_input() {
         let model = signature(&[("text", "BYTES", &[-1])]);
-        let file = RequestFile::of_texts(vec!["late".to_owned(), String::new()]);
+        let file = RequestFile::from_texts(vec!["late".to_owned(), String::new()]);
         let request = file.request("search", "", &model).unwrap();
         assert_eq!((request.inputs.len(), &request.inputs[0].shape[..]), (1, &[2][..]));
         assert_eq!(&request.raw_input_contents[0][..], b"\x04\0\0\0late\0\0\0\0");
         let numbers = signature(&[("x", "FP32", &[-1])]);
-        let refused = RequestFile::of_texts(vec!["late".to_owned()]).request("m", "", &numbers).unwrap_err();
+        let refused =
+            RequestFile::from_texts(vec!["late".to_owned()]).request("m", "", &numbers).unwrap_err();
         assert_eq!(refused.to_string(), "--text: row 1, field 'x': expected a number, got a string");
     }
 

@@ -123,7 +123,7 @@ impl StepArguments {
             fetched.push(copy);
         }
         let folder = write_folder(&links, &steps).map_err(cannot_gather)?;
-        Ok(LocalCopy::of_steps(StepFiles {
+        Ok(LocalCopy::from_steps(StepFiles {
             folder,
             files: self.locations(),
             name: names.join(" "),
@@ -139,7 +139,7 @@ fn cannot_gather(error: impl std::fmt::Display) -> CliError {
 /// The files of the step at `path`, each after its name in the folder.
 fn files_of(path: &Path, name: &str) -> Result<Vec<(PathBuf, PathBuf)>, BundleError> {
     Ok(match step_kind(path)? {
-        Some(ModelKind::Text) => Contents::of_text_step(path)?
+        Some(ModelKind::Text) => Contents::text_step_files(path)?
             .into_iter()
             .map(|(inner, file)| (Path::new(name).join(inner), file))
             .collect(),

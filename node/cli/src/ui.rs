@@ -34,7 +34,7 @@ pub async fn run(server: &str, args: &UiArgs) -> Result<(), CliError> {
         }
         return Ok(());
     }
-    let door = LoopbackProxy::open(at, &UserAuth::of(&server)?).await?;
+    let door = LoopbackProxy::open(at, &UserAuth::new(&server)?).await?;
     show(&door.first_address(), args)?;
     output::remark(
         "browsers do not trust the certificate of this cluster, so this command proxies the web UI until Ctrl-C; the address signs one browser in",

@@ -113,7 +113,7 @@ fn start(args: ServeArgs) -> Result<Ending, StartupError> {
     let used: Vec<String> = numbered.iter().map(|(_, uuid)| uuid.clone()).collect();
     let gpus = gpus.map(|gpus| gpus.only(&used));
     // Logging starts only here, so that a node that cannot start prints a single line.
-    let (exporter, exported_lines, wrong_variables) = Exporter::of_environment();
+    let (exporter, exported_lines, wrong_variables) = Exporter::from_environment();
     telemetry::start_logs(&settings.log_format, &settings.log_level, exported_lines)
         .map_err(StartupError::AsItIsSet)?;
     for reason in wrong_variables {

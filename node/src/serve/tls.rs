@@ -83,7 +83,7 @@ impl NodeTls {
 
     /// Access rules for clients.
     pub(super) fn security(&self, settings: &Settings) -> Security {
-        let security = Security::of(settings, self.certificates.is_some());
+        let security = Security::from_settings(settings, self.certificates.is_some());
         security.trust(&self.secrets);
         security
     }
@@ -154,7 +154,7 @@ impl CertificateFrom {
     /// Validity of the user's certificate. `None` for the node's own, which is valid as long as its secret.
     fn validity(&self, certified: Option<&CertifiedIdentity>) -> Option<Validity> {
         match self {
-            Self::Files { .. } => Validity::of(&certified?.chain),
+            Self::Files { .. } => Validity::new(&certified?.chain),
             Self::Secret { .. } => None,
         }
     }

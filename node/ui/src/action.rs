@@ -104,7 +104,7 @@ mod tests {
             command: "starling route set eta v4=100".to_owned(),
             seen: Some(("epoch", 1842)),
         };
-        action.offer(&PageContext::of_test("/ui/models/eta", role)).into_string()
+        action.offer(&PageContext::for_test("/ui/models/eta", role)).into_string()
     }
 
     #[test]

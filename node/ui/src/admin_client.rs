@@ -181,13 +181,13 @@ impl AdminApi {
     pub(crate) async fn signals_of_models(&self) -> Result<Arc<SignalsResponse>, Status> {
         let about = "model".to_owned();
         let asked = Admin::signals(&self.service, self.shared(SignalsRequest { about }));
-        self.of_leader("Signals", &self.leader.signals, asked).await
+        self.for_leader("Signals", &self.leader.signals, asked).await
     }
 
     /// All nodes with their load. Their other fields may be some seconds old.
     pub(crate) async fn loaded_nodes(&self) -> Result<Arc<ListNodesResponse>, Status> {
         let asked = Admin::list_nodes(&self.service, self.shared(ListRequest::default()));
-        self.of_leader("ListNodes", &self.leader.nodes, asked).await
+        self.for_leader("ListNodes", &self.leader.nodes, asked).await
     }
 
     /// The newest events, from new to old.
@@ -222,7 +222,7 @@ impl AdminApi {
         self.leader.events.newest(lasts, asked).await
     }
 
-    async fn of_leader<T>(
+    async fn for_leader<T>(
         &self,
         call: &str,
         last: &LastAnswer<T>,

@@ -125,7 +125,7 @@ fn holds(reading: &Reading) -> &'static str {
 }
 
 impl Episode {
-    fn of(detail: &ResourceDetail) -> Option<Self> {
+    fn new(detail: &ResourceDetail) -> Option<Self> {
         Some(Self { about: detail.about.clone(), ..serde_json::from_str(&detail.json).ok()? })
     }
 }
@@ -148,14 +148,14 @@ async fn gather(api: &AdminApi, name: String, now: Timestamp) -> Result<Alert, S
     let recorded =
         |episode: Episode| Episode { why: format!("unknown (earlier: {})", episode.why), ..episode };
     let episodes = match current {
-        Some(current) => current.details.iter().filter_map(Episode::of).collect(),
-        None => alert.details.iter().filter_map(Episode::of).map(recorded).collect(),
+        Some(current) => current.details.iter().filter_map(Episode::new).collect(),
+        None => alert.details.iter().filter_map(Episode::new).map(recorded).collect(),
     };
     Ok(Alert {
         document: alert.document.clone(),
         spec: starling_control::resources::document::spec(&alert.document),
         episodes,
-        resource: ResourceRow::of(alert, ALERTS.plural),
+        resource: ResourceRow::new(alert, ALERTS.plural),
         silences,
         readings: readings.map(|answer| answer.readings),
         history,
@@ -259,12 +259,12 @@ mod tests {
             },
             spec: starling_control::resources::document::spec(&document),
             document,
-            episodes: Episode::of(&detail).into_iter().collect(),
+            episodes: Episode::new(&detail).into_iter().collect(),
             silences: Ok(Vec::new()),
             readings,
             history: Ok(AlertHistory::default()),
         };
-        show(&alert, &PageContext::of_test("/ui/alerts/errors", Role::Deployer)).into_string()
+        show(&alert, &PageContext::for_test("/ui/alerts/errors", Role::Deployer)).into_string()
     }
 
     #[test]

@@ -110,7 +110,7 @@ impl AlertHistoryCache {
 }
 
 impl AlertChange {
-    fn of(change: &ResourceChange, (told, not_told): (Vec<String>, Vec<String>)) -> Self {
+    fn new(change: &ResourceChange, (told, not_told): (Vec<String>, Vec<String>)) -> Self {
         let episode: Value = serde_json::from_str(&change.json).unwrap_or_default();
         let text = |field: &str| episode[field].as_str().unwrap_or_default().to_owned();
         Self {
@@ -163,12 +163,12 @@ async fn with_answers(
         None => u64::MAX,
     };
     let contacts = api.all_resources("Contact").await?.into_iter().map(|contact| contact.name).collect();
-    let answers = Deliveries::of(answers.iter().rev());
+    let answers = Deliveries::new(answers.iter().rev());
     let happened = |change: &ResourceChange| {
         if change.log_index >= known_from {
-            AlertChange::of(change, answers.recipients(change, &contacts))
+            AlertChange::new(change, answers.recipients(change, &contacts))
         } else {
-            AlertChange::of(change, Default::default())
+            AlertChange::new(change, Default::default())
         }
     };
     Ok(changes.iter().map(happened).collect())
@@ -251,9 +251,9 @@ mod tests {
             json: heard.to_string(),
             ..ResourceChange::default()
         };
-        let told = Deliveries::of([&answer]).recipients(&change, &["ops".to_owned()].into());
-        let happened = AlertChange::of(&change, told);
-        let view = PageContext::of_test("/ui/alerts/errors", Role::Viewer);
+        let told = Deliveries::new([&answer]).recipients(&change, &["ops".to_owned()].into());
+        let happened = AlertChange::new(&change, told);
+        let view = PageContext::for_test("/ui/alerts/errors", Role::Viewer);
         let shown = section("errors", &Ok(Arc::new(vec![happened])), &view).into_string();
         for part in [
             "errorRatio is 2% &lt;b&gt;&amp;&quot;",

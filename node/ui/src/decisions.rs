@@ -301,7 +301,7 @@ mod tests {
     }
 
     fn shown(decided: &Decided, role: Role) -> String {
-        show(decided, &PageContext::of_test("/ui/decisions/AQHk3f", role)).into_string()
+        show(decided, &PageContext::for_test("/ui/decisions/AQHk3f", role)).into_string()
     }
 
     #[test]

@@ -51,7 +51,7 @@ mod tests {
     fn a_document_is_text_in_the_form_that_the_address_asks_for() {
         let document = r#"{"kind":"Job","metadata":{"labels":{"a":"<b>&\""},"name":"nightly"}}"#;
         let shown =
-            |address| section("jobs", "nightly", document, &PageContext::of_test(address, Role::Viewer));
+            |address| section("jobs", "nightly", document, &PageContext::for_test(address, Role::Viewer));
         let yaml = shown("/ui/jobs/nightly").into_string();
         for part in
             ["kind: Job\n", "&lt;b&gt;&amp;", "starling get jobs nightly -o yaml", "href=\"?as=json\""]

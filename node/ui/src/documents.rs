@@ -120,7 +120,7 @@ pub(super) async fn page(visit: PageRequest, Path(kind): Path<String>) -> Page {
     let kind = find_kind(&kind).ok_or_else(unknown)?;
     let declared = visit.api.all_resources(kind.name).await?.into_iter().map(|resource| {
         let document = resource.document.clone();
-        (ResourceRow::of(resource, kind.plural), document)
+        (ResourceRow::new(resource, kind.plural), document)
     });
     visit.page(&title(kind.plural), &show(kind, &declared.collect::<Vec<_>>(), &visit.view))
 }
@@ -142,8 +142,8 @@ mod tests {
             ..admin::Resource::default()
         };
         let document = json!({ "kind": kind.name, "spec": spec }).to_string();
-        let declared = [(ResourceRow::of(resource, kind.plural), document)];
-        let view = PageContext::of_test(&format!("/ui/resources/{}", kind.plural), Role::Viewer);
+        let declared = [(ResourceRow::new(resource, kind.plural), document)];
+        let view = PageContext::for_test(&format!("/ui/resources/{}", kind.plural), Role::Viewer);
         show(kind, &declared, &view).into_string()
     }
 
@@ -167,7 +167,7 @@ mod tests {
     #[test]
     fn every_kind_has_a_list_that_says_how_to_fill_it() {
         for kind in KINDS {
-            let view = PageContext::of_test(&format!("/ui/resources/{}", kind.plural), Role::Viewer);
+            let view = PageContext::for_test(&format!("/ui/resources/{}", kind.plural), Role::Viewer);
             let page = show(kind, &[], &view).into_string();
             assert!(page.contains(&format!("There are no {} yet.", kind.plural)), "{page}");
         }

@@ -146,7 +146,7 @@ mod tests {
     }
 
     fn shown(events: &Events, address: &str) -> String {
-        show(events, &PageContext::of_test(address, Role::Viewer)).into_string()
+        show(events, &PageContext::for_test(address, Role::Viewer)).into_string()
     }
 
     #[test]

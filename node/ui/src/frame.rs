@@ -95,7 +95,7 @@ impl UiState {
     }
 
     fn visit(&self, request: &Request) -> PageRequest {
-        let mut view = PageContext::of(request);
+        let mut view = PageContext::new(request);
         if let Ok(running) = self.node.running() {
             let raft = running.consensus.status();
             view.node_id = Some(running.consensus.node_id().get());
@@ -181,7 +181,7 @@ fn guarded(mut answer: Response) -> Response {
 
 /// Answers somebody who may not see a page. Unknown people are led to the sign-in page, and back afterwards.
 pub(super) fn refused<B>(request: &http::Request<B>, refusal: AuthError) -> Response {
-    let view = PageContext::of(request);
+    let view = PageContext::new(request);
     // Behind a proxy, a node has a public name. Others could make such a name lead here, so it gives no rights
     // of this machine, but people can sign in.
     let may_be_named = refusal == AuthError::OtherSite && request.method().is_safe();

@@ -218,7 +218,7 @@ async fn gather(api: &AdminApi, name: String, span_s: u64) -> Result<Job, Status
     let document = job.document.clone();
     let missing_dates = RunView::missing_dates(&job);
     Ok(Job {
-        resource: ResourceRow::of(job, JOBS.plural),
+        resource: ResourceRow::new(job, JOBS.plural),
         revision,
         document,
         spec,
@@ -331,7 +331,7 @@ fn bad_rows(spec: &Spec) -> Markup {
 }
 
 pub(super) async fn page(visit: PageRequest, Path(name): Path<String>) -> Page {
-    let job = gather(&visit.api, name, TimeRange::of(&visit.view).seconds).await?;
+    let job = gather(&visit.api, name, TimeRange::new(&visit.view).seconds).await?;
     visit.page(&job.resource.name, &show(&job, &visit.view))
 }
 
@@ -387,7 +387,7 @@ mod tests {
     }
 
     fn shown(job: &Job, role: Role) -> String {
-        show(job, &PageContext::of_test("/ui/jobs/nightly", role)).into_string()
+        show(job, &PageContext::for_test("/ui/jobs/nightly", role)).into_string()
     }
 
     #[test]

@@ -222,7 +222,7 @@ mod tests {
 
     fn shown(run: Run, parts: &[Numbered]) -> String {
         let seen = RunView { id: "20261222T143000Z".to_owned(), run, parts: parts.to_vec() };
-        section("nightly", &seen, &PageContext::of_test("/ui/jobs/nightly", Role::Viewer)).into_string()
+        section("nightly", &seen, &PageContext::for_test("/ui/jobs/nightly", Role::Viewer)).into_string()
     }
 
     fn held(node: u64, part: Partition) -> Partition {

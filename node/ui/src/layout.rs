@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     fn the_page_at_hand_is_marked_and_its_links_are_relative() {
-        let view = PageContext::of_test("/ui/models/eta", Role::Deployer);
+        let view = PageContext::for_test("/ui/models/eta", Role::Deployer);
         let Html(shown) = page(&view, "<b>&\"", true, &html! { p { "x" } });
         for part in [
             "<!DOCTYPE html><html lang=\"en\" data-zone=\"UTC\"><head>",
@@ -169,7 +169,7 @@ mod tests {
     #[test]
     fn who_is_unknown_sees_no_navigation() {
         let Html(shown) =
-            page(&PageContext::of_test("/ui/sign-in", Role::Anyone), "Sign in", false, &html! {});
+            page(&PageContext::for_test("/ui/sign-in", Role::Anyone), "Sign in", false, &html! {});
         assert!(!shown.contains("<nav") && !shown.contains("data-every"), "{shown}");
     }
 }

@@ -346,7 +346,7 @@ mod tests {
     }
 
     fn view(address: &str) -> PageContext {
-        PageContext::of_test(address, Role::Deployer)
+        PageContext::for_test(address, Role::Deployer)
     }
 
     #[test]

@@ -191,7 +191,7 @@ mod tests {
             traffic: vec![traffic(9_000, 0, 7_500.0), traffic(1_000, 230, 0.0)],
             ..Route::default()
         };
-        let view = PageContext::of_test("/ui/models", Role::Viewer);
+        let view = PageContext::for_test("/ui/models", Role::Viewer);
         let shown = show(&[ModelRow::from(&route)], &view).into_string();
         for part in [
             "<a href=\"./models/%3Cb%3E%26%22\">&lt;b&gt;&amp;&quot;</a>",
@@ -223,7 +223,7 @@ mod tests {
         let mut models =
             [ModelRow { name: "eta".into(), failed: Some(0.001), series, ..ModelRow::default() }];
         add_signals(&mut models, &SignalsResponse { signals });
-        let shown = show(&models, &PageContext::of_test("/ui/models", Role::Viewer)).into_string();
+        let shown = show(&models, &PageContext::for_test("/ui/models", Role::Viewer)).into_string();
         for part in [">96.5<", ">2.3%<", ">9.8 ms<", "<svg class=\"spark\" viewBox=\"0 0 1 16\""] {
             assert!(shown.contains(part), "{part}: {shown}");
         }

@@ -106,7 +106,7 @@ async fn gather(api: &AdminApi, view: &PageContext, node_id: u64) -> Result<Node
     let node =
         node.ok_or_else(|| Status::not_found(format!("Node {node_id} is not a member of the cluster")))?;
     let about = Some(About::NodeId(node_id));
-    let span_s = TimeRange::of(view).seconds;
+    let span_s = TimeRange::new(view).seconds;
     let series = SeriesRequest { about, span_s, ..SeriesRequest::default() };
     let (series, versions, log) =
         tokio::join!(api.series(series), api.list_versions(known), logs::gather(api, view, Some(node_id)));
@@ -135,7 +135,7 @@ fn show(page: &NodePage, view: &PageContext) -> Markup {
         section {
             header {
                 h2 { "Load" }
-                (TimeRange::of(view).choice(view))
+                (TimeRange::new(view).choice(view))
                 (command(&format!("starling describe node {}", node.id)))
             }
             (or_error(series, |series| plots(&node.id, series, view)))
@@ -316,7 +316,7 @@ mod tests {
     }
 
     fn shown(page: &NodePage, role: Role) -> String {
-        show(page, &PageContext::of_test("/ui/nodes/7?span=6h", role)).into_string()
+        show(page, &PageContext::for_test("/ui/nodes/7?span=6h", role)).into_string()
     }
 
     #[test]

@@ -246,7 +246,7 @@ mod tests {
             NodeRow { is_draining: true, ..node("1002") },
             NodeRow { is_alive: false, ..node("1003") },
         ];
-        show(&nodes, &PageContext::of_test("/ui/nodes", role)).into_string()
+        show(&nodes, &PageContext::for_test("/ui/nodes", role)).into_string()
     }
 
     #[test]
@@ -272,7 +272,7 @@ mod tests {
     fn a_node_is_shown_with_its_load() {
         let load = NodeLoad { cpu: Some(0.41), disk_free: Some(0.041), ..NodeLoad::default() };
         let node = admin::Node { node_id: 1_004, alive: true, load: Some(load), ..admin::Node::default() };
-        let page = show(&[node.into()], &PageContext::of_test("/ui/nodes", Role::Viewer)).into_string();
+        let page = show(&[node.into()], &PageContext::for_test("/ui/nodes", Role::Viewer)).into_string();
         assert!(page.contains("</svg>41%</td>") && page.contains(">4.1%</td>"), "{page}");
         assert!(!page.contains("Memory") && !page.contains("Requests/s"), "nobody says how many: {page}");
     }

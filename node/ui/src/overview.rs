@@ -352,7 +352,7 @@ mod tests {
     use super::*;
 
     fn shown(overview: &Overview) -> String {
-        show(overview, &PageContext::of_test("/ui/", Role::Viewer)).into_string()
+        show(overview, &PageContext::for_test("/ui/", Role::Viewer)).into_string()
     }
 
     fn unix_us(time: &str) -> u64 {
@@ -462,7 +462,7 @@ mod tests {
     #[test]
     fn drift_is_named_although_nothing_fails() {
         let overview = Overview { models_count: 2, drifted: vec!["eta".to_owned()], ..Overview::default() };
-        let page = show(&overview, &PageContext::of_test("/ui/", Role::Admin)).into_string();
+        let page = show(&overview, &PageContext::for_test("/ui/", Role::Admin)).into_string();
         assert!(page.contains("Nothing is failing, but 1 model has drifted"), "{page}");
         assert!(page.contains("models/eta/drift\">eta</a>"), "{page}");
     }

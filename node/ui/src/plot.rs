@@ -61,7 +61,7 @@ struct Axis {
 
 impl Axis {
     /// The axis ends at round numbers, or where the `range` of possible values does.
-    fn of(values: impl Iterator<Item = f64>, is_from_zero: bool, range: &RangeInclusive<f64>) -> Self {
+    fn new(values: impl Iterator<Item = f64>, is_from_zero: bool, range: &RangeInclusive<f64>) -> Self {
         let (low, high) =
             values.fold((f64::MAX, f64::MIN), |(low, high), value| (low.min(value), high.max(value)));
         let (low, high) = if low > high {
@@ -176,7 +176,7 @@ impl Plot<'_> {
         let bounds =
             self.lines.iter().flat_map(|line| line.band.iter().flat_map(|(low, high)| [*low, *high]));
         let limit = self.limit.map(|(limit, _)| limit);
-        let axis = Axis::of(values.chain(bounds).chain(limit), self.is_from_zero, range);
+        let axis = Axis::new(values.chain(bounds).chain(limit), self.is_from_zero, range);
         let number = |value: f64| format!("{}{}", axis.number(value), self.unit);
         let label = |value: f64| format!("{}{}", shortest(value, axis.digits), self.unit);
         let seconds = self.step.as_secs_f64();
@@ -281,7 +281,7 @@ fn percent(share: f64) -> String {
 /// A small line without numbers, for tables. Unknown values are NaN and leave a gap. Whole steps from value to
 /// value keep long lists small.
 pub(crate) fn sparkline(values: &[f64]) -> Markup {
-    let axis = Axis::of(values.iter().copied().filter(|value| value.is_finite()), true, &UNBOUNDED);
+    let axis = Axis::new(values.iter().copied().filter(|value| value.is_finite()), true, &UNBOUNDED);
     let mut path = String::new();
     let mut before = None;
     for (index, value) in values.iter().enumerate() {
@@ -316,7 +316,7 @@ mod tests {
             (&[-5.0, 3.0], false, (-8.0, 4.0, 1)),
             (&[7.0, 7.0], false, (7.0, 8.0, 1)),
         ] {
-            let Axis { low, high, digits } = Axis::of(values.iter().copied(), is_from_zero, &UNBOUNDED);
+            let Axis { low, high, digits } = Axis::new(values.iter().copied(), is_from_zero, &UNBOUNDED);
             assert_eq!((low, high, digits), expected, "{values:?}");
         }
     }
@@ -326,7 +326,7 @@ mod tests {
         for (values, expected) in
             [(&[0.3, 1.0][..], (0.0, 1.0)), (&[1.0, 1.0], (0.0, 1.0)), (&[0.0], (0.0, 1.0))]
         {
-            let Axis { low, high, .. } = Axis::of(values.iter().copied(), false, &(0.0..=1.0));
+            let Axis { low, high, .. } = Axis::new(values.iter().copied(), false, &(0.0..=1.0));
             assert_eq!((low, high), expected, "{values:?}");
         }
     }
@@ -367,7 +367,7 @@ mod tests {
             limit: Some((1.0, "alert above 1%")),
             changes: &[(from + SignedDuration::from_mins(45), "v5=100%")],
         };
-        let shown = plot.show(&PageContext::of_test("/ui/models/eta", Role::Viewer)).into_string();
+        let shown = plot.show(&PageContext::for_test("/ui/models/eta", Role::Viewer)).into_string();
         assert!(!shown.contains("dot old"), "both values are on one line: {shown}");
         for part in [
             "aria-label=\"Failed requests of &lt;b&gt;&amp;&quot;\"",

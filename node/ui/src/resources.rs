@@ -122,7 +122,7 @@ impl ResourceStatus {
 }
 
 impl ResourceRow {
-    pub(super) fn of(resource: admin::Resource, plural: &'static str) -> Self {
+    pub(super) fn new(resource: admin::Resource, plural: &'static str) -> Self {
         Self {
             name: resource.name,
             plural,
@@ -161,7 +161,7 @@ pub(super) fn shown_state(resource: &ResourceRow) -> Markup {
 
 pub(super) async fn gather(api: &AdminApi, kind: &KindPage) -> Result<Vec<ResourceRow>, Status> {
     let resources = api.all_resources(kind.name).await?;
-    Ok(resources.into_iter().map(|resource| ResourceRow::of(resource, kind.plural)).collect())
+    Ok(resources.into_iter().map(|resource| ResourceRow::new(resource, kind.plural)).collect())
 }
 
 fn show(kind: &KindPage, resources: &[ResourceRow], view: &PageContext) -> Markup {
@@ -201,12 +201,12 @@ mod tests {
         let declared = |name: &str, status: &str| {
             let name = name.to_owned();
             let status = status.to_owned();
-            ResourceRow::of(admin::Resource { name, status, ..admin::Resource::default() }, ALERTS.plural)
+            ResourceRow::new(admin::Resource { name, status, ..admin::Resource::default() }, ALERTS.plural)
         };
         let firing = r#"{"state":"firing","since":"2026-12-22T14:18:00Z","reason":"model <b>eta"}"#;
         let resources = [declared("errors", firing), declared("new", "")];
         let shown =
-            show(&ALERTS, &resources, &PageContext::of_test("/ui/alerts", Role::Viewer)).into_string();
+            show(&ALERTS, &resources, &PageContext::for_test("/ui/alerts", Role::Viewer)).into_string();
         for part in [
             "<a href=\"./alerts/errors\">errors</a>",
             "firing</span><br><span class=\"small soft long\">model &lt;b&gt;eta</span>",

@@ -208,7 +208,7 @@ mod tests {
         };
         let long = RolloutRow { name: "r".repeat(200), model: "m".repeat(200), ..RolloutRow::default() };
         let shown =
-            show(&[held, over, long], &PageContext::of_test("/ui/rollouts", Role::Viewer)).into_string();
+            show(&[held, over, long], &PageContext::for_test("/ui/rollouts", Role::Viewer)).into_string();
         for part in [
             "<a href=\"./rollouts/fraud-v9\">fraud-v9</a>",
             "waits for a person</span><br><span class=\"small soft long\">rewardDifference could not",

@@ -126,7 +126,7 @@ mod tests {
     fn every_kind_is_found_and_a_model_wins_over_its_capture() {
         let places = [("models", "eta"), ("captures", "eta"), ("contacts", "oncall"), (PAGE, "tokens")];
         let places = places.map(|(section, name)| (section, name.to_owned())).to_vec();
-        let view = PageContext::of_test("/ui/go?q=x", Role::Viewer);
+        let view = PageContext::for_test("/ui/go?q=x", Role::Viewer);
         for (text, expected) in [
             ("eta", "./models/eta"),
             ("capture/eta", "./resources/captures?filter=eta"),
@@ -141,7 +141,7 @@ mod tests {
     #[test]
     fn names_are_text_and_every_place_has_its_address() {
         let places = [("models", "<b>&\"".to_owned()), (PAGE, "logs".to_owned())];
-        let shown = show("<i>", &places, &PageContext::of_test("/ui/go?q=x", Role::Viewer)).into_string();
+        let shown = show("<i>", &places, &PageContext::for_test("/ui/go?q=x", Role::Viewer)).into_string();
         for part in
             ["“&lt;i&gt;”", "./models/%3Cb%3E%26%22\">&lt;b&gt;&amp;&quot;</a>", "\"./logs\">logs</a>"]
         {

@@ -29,7 +29,7 @@ pub(super) struct ActiveSilence {
 
 impl ActiveSilence {
     /// `None` if the silence is over or for other alerts.
-    fn of(resource: Resource, alert: &str, now: Timestamp) -> Option<Self> {
+    fn new(resource: Resource, alert: &str, now: Timestamp) -> Option<Self> {
         let silence: Silence = starling_control::resources::document::spec(&resource.document)?;
         let until = silence.until.parse::<Timestamp>().ok().filter(|until| now < *until)?;
         let Resource { name, uid, .. } = resource;
@@ -60,7 +60,7 @@ pub(super) async fn gather(
 ) -> Result<Vec<ActiveSilence>, Status> {
     let now = api.leaders_time().await.unwrap_or(now);
     let all = api.all_resources(Silence::NAME).await?;
-    Ok(all.into_iter().filter_map(|silence| ActiveSilence::of(silence, alert, now)).collect())
+    Ok(all.into_iter().filter_map(|silence| ActiveSilence::new(silence, alert, now)).collect())
 }
 
 pub(super) fn list(alert: &str, silences: &[ActiveSilence], view: &PageContext) -> Markup {
@@ -173,7 +173,7 @@ mod tests {
     fn held(alert: &str, only: Option<&str>, until: &str) -> Option<ActiveSilence> {
         let (name, document) = Silence::declare(alert, only, until.parse().unwrap(), "moves <b>&\"");
         let resource = Resource { name, uid: 7, document: document.to_string(), ..Resource::default() };
-        ActiveSilence::of(resource, "errors", "2026-12-22T14:32:07Z".parse().unwrap())
+        ActiveSilence::new(resource, "errors", "2026-12-22T14:32:07Z".parse().unwrap())
     }
 
     #[test]
@@ -192,7 +192,7 @@ mod tests {
     fn people_on_call_add_and_end_silences() {
         let silence = held("errors", Some("model eta"), "2026-12-22T15:00:00Z").unwrap();
         let shown = |role| {
-            let view = PageContext::of_test("/ui/alerts/errors", role);
+            let view = PageContext::for_test("/ui/alerts/errors", role);
             let list = list("errors", std::slice::from_ref(&silence), &view).into_string();
             list + &offer("errors", ["model <b>&\""].into_iter(), &view).into_string()
         };

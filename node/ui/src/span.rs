@@ -21,7 +21,7 @@ static SPANS: [TimeRange; 4] = [
 
 impl TimeRange {
     /// The span that the address names, or an hour.
-    pub(super) fn of(view: &PageContext) -> &'static Self {
+    pub(super) fn new(view: &PageContext) -> &'static Self {
         let asked = view.parameter("span");
         SPANS.iter().find(|span| span.name == asked).unwrap_or(&SPANS[1])
     }

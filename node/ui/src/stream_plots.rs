@@ -16,7 +16,7 @@ use super::view::PageContext;
 const SIGNALS: [(&str, &str); 2] = [("streamLag", "Consumer lag"), ("streamRate", "Messages per second")];
 
 pub(super) fn section(series: &Result<SeriesResponse, Status>, view: &PageContext) -> Markup {
-    let span = TimeRange::of(view);
+    let span = TimeRange::new(view);
     html! {
         section {
             header { h2 { "Messages" } (span.choice(view)) }
@@ -77,7 +77,7 @@ mod tests {
             lines: vec![line("streamRate", &[812.0, f64::NAN]), line("streamLag", &[4_900.0, 140.0])],
             missing: vec![1004],
         };
-        let view = PageContext::of_test("/ui/jobs/fraud?span=6h", Role::Viewer);
+        let view = PageContext::for_test("/ui/jobs/fraud?span=6h", Role::Viewer);
         let shown = section(&Ok(series), &view).into_string();
         for part in [
             "aria-label=\"Consumer lag, last 6 h: now 140, most 4900\"",

@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn each_thing_has_its_page() {
-        let view = PageContext::of_test("/ui/alerts/errors", Role::Viewer);
+        let view = PageContext::for_test("/ui/alerts/errors", Role::Viewer);
         for (about, expected) in [
             ("model <b>&\"", Some("../models/%3Cb%3E%26%22")),
             ("version eta v5", Some("../models/eta")),

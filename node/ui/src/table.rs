@@ -220,7 +220,7 @@ mod tests {
     fn names_are_text_and_a_column_without_content_is_left_out() {
         let rows = [("<b>&\"".to_owned(), 0), ("eta".to_owned(), 3)];
         let shown =
-            TABLE.list(&rows, &PageContext::of_test("/ui/models?sort=-Failed", Role::Viewer)).into_string();
+            TABLE.list(&rows, &PageContext::for_test("/ui/models?sort=-Failed", Role::Viewer)).into_string();
         assert!(
             shown.contains(r#"<tr id="model-&lt;b&gt;&amp;&quot;"><th scope="row">&lt;b&gt;"#),
             "{shown}"
@@ -232,7 +232,7 @@ mod tests {
     #[test]
     fn turning_pages_keeps_order_and_filter() {
         let rows: Vec<(String, u32)> = (0..120).map(|number| (format!("m{number}"), number)).collect();
-        let view = PageContext::of_test("/ui/models?filter=m&sort=Failed&page=2", Role::Viewer);
+        let view = PageContext::for_test("/ui/models?filter=m&sort=Failed&page=2", Role::Viewer);
         let numbers: Vec<u32> = TABLE.shown(&rows, &view).into_iter().map(|(_, number)| *number).collect();
         assert_eq!(numbers, (50..100).collect::<Vec<_>>());
         let shown = TABLE.list(&rows, &view).into_string();

@@ -43,7 +43,7 @@ pub(crate) struct PageContext {
 }
 
 impl PageContext {
-    pub(super) fn of<B>(request: &Request<B>) -> Self {
+    pub(super) fn new<B>(request: &Request<B>) -> Self {
         let uri = request.uri();
         let headers = request.headers();
         let extensions = request.extensions();
@@ -173,11 +173,11 @@ fn origin<B>(request: &Request<B>) -> String {
 impl PageContext {
     /// A page that somebody with this role looks at, on 22 December 2026 at 14:32 UTC.
     #[allow(clippy::unwrap_used)]
-    pub(crate) fn of_test(address: &str, role: Role) -> Self {
+    pub(crate) fn for_test(address: &str, role: Role) -> Self {
         let mut request = Request::get(address).body(()).unwrap();
         request.extensions_mut().insert(role);
         let now = "2026-12-22T14:32:07Z".parse().unwrap();
-        Self { now, zone: TimeZone::UTC, ..Self::of(&request) }
+        Self { now, zone: TimeZone::UTC, ..Self::new(&request) }
     }
 }
 
@@ -194,13 +194,13 @@ mod tests {
             ("/ui/nodes/1/drain", &[], "../../"),
             ("/ui/", &["models", "<b>&\"/?"], "./models/%3Cb%3E%26%22%2F%3F"),
         ] {
-            assert_eq!(PageContext::of_test(address, Role::Viewer).link(names), expected, "{address}");
+            assert_eq!(PageContext::for_test(address, Role::Viewer).link(names), expected, "{address}");
         }
     }
 
     #[test]
     fn a_changed_parameter_leaves_the_others_and_begins_with_the_first_page() {
-        let view = PageContext::of_test("/ui/models?filter=a%26b&sort=Model&page=3", Role::Viewer);
+        let view = PageContext::for_test("/ui/models?filter=a%26b&sort=Model&page=3", Role::Viewer);
         assert_eq!(view.with("sort", "-Failed"), "?filter=a%26b&sort=-Failed");
         assert_eq!(view.with("filter", ""), "?sort=Model");
         assert_eq!((view.parameter("filter"), view.parameter("none")), ("a&b", ""));
@@ -209,7 +209,7 @@ mod tests {
 
     #[test]
     fn a_time_is_as_exact_as_people_need_it() {
-        let view = PageContext::of_test("/ui/", Role::Viewer);
+        let view = PageContext::for_test("/ui/", Role::Viewer);
         for (at, words) in [
             ("2026-12-22T14:16:59Z", ">14:16<"),
             ("2026-12-02T03:00:00Z", ">2 Dec 03:00<"),

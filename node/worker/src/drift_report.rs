@@ -56,7 +56,7 @@ pub struct DriftReport {
 pub fn summarize(feature: &Feature, bins: usize, is_categorical: bool) -> ReferenceColumn {
     let column = |summary, count, missing| ReferenceColumn::new(summary, count, missing, String::new());
     let Some(Measured { kind, count, by_name, vectors, .. }) = &feature.measured else {
-        let summarize = if is_categorical { Summary::of_categories } else { Summary::of };
+        let summarize = if is_categorical { Summary::from_categories } else { Summary::new };
         return column(summarize(&feature.values, bins), feature.count(), feature.missing);
     };
     let (kind, vocabulary, bins) = match kind {
@@ -71,7 +71,7 @@ pub fn summarize(feature: &Feature, bins: usize, is_categorical: bool) -> Refere
     whole.missing = feature.missing;
     whole.mean = vectors.summary().map(StoredMean::new);
     for (name, values) in by_name {
-        whole.measurements.insert(name.clone(), column(Summary::of(values, bins), values.count(), 0));
+        whole.measurements.insert(name.clone(), column(Summary::new(values, bins), values.count(), 0));
     }
     whole
 }
@@ -105,7 +105,7 @@ fn compare(
         is_alarming: false,
         psi: summary.psi(&current).unwrap_or_default(),
         source: baseline.source.clone(),
-        shares: BinShares::of(&summary, &current),
+        shares: BinShares::new(&summary, &current),
     }))
 }
 
@@ -137,7 +137,7 @@ fn compare_measurements(
     let of_mean = baseline.mean.as_ref().and_then(|mean| mean.read()?.drift(&current.vectors));
     // The bins stay those of the measurement that differs most.
     let verdict = |worst: ComparedColumn| {
-        let candidates = [worst.drift.of_embedding(of_mean.is_some())].into_iter().chain(of_mean);
+        let candidates = [worst.drift.for_embedding(of_mean.is_some())].into_iter().chain(of_mean);
         let stronger = |one: &Drift, other: &Drift| {
             one.has_drifted.cmp(&other.has_drifted).then(other.p_value.total_cmp(&one.p_value))
         };

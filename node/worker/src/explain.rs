@@ -48,7 +48,7 @@ fn execute(task: ExplainTask) -> Result<(), Box<dyn Error>> {
     let model = LocalModel::open(&runtime, &task.model, Device::Cpu, 1)?;
     let signature = model.signature();
     let background =
-        Background::of_request(signature, model.input_rules(), read(&task.folder.join(BACKGROUND))?)?;
+        Background::from_request(signature, model.input_rules(), read(&task.folder.join(BACKGROUND))?)?;
     let explainer =
         Explainer::open(model.runtime(), &task.model, signature, model.classes(), background, &task.options)?;
     let rows = fit_gaps(read(&task.folder.join(REQUEST))?, signature, model.input_rules());

@@ -119,7 +119,7 @@ impl BatchJob {
         };
         let target = if request.has_output_types { target } else { target.with_plain_bad_rows() };
         let pairs = job.csv.pairs();
-        let csv = CsvForm::of(pairs.iter().map(|(key, value)| (*key, value.as_str())));
+        let csv = CsvForm::new(pairs.iter().map(|(key, value)| (*key, value.as_str())));
         let csv = csv.map_err(|why| Failure(Permanent(format!("csv: {why}"))))?;
         Ok(Self {
             csv,
@@ -237,7 +237,7 @@ async fn consume(request: &WorkerRequest, node: u64) -> Result<TaskOutput, Failu
     .await?;
     let options = mapping_options(&job);
     let parameters = job.call_options().request_parameters();
-    let mut credentials = CredentialFiles::of(request.config.kafka_properties.as_deref());
+    let mut credentials = CredentialFiles::new(request.config.kafka_properties.as_deref());
     let mut properties = stream::properties(request.config.kafka_properties.as_deref())?;
     // All jobs of the node share the file with properties. Two jobs in one group would share their messages.
     if let Some(named) = properties.get_mut("group.id") {
@@ -369,7 +369,7 @@ async fn plan_run(
                 selection.from = vec![address];
                 selection.query = None;
             }
-            None => return batch.planned(request, Plan::of_database(), String::new(), None, &[]),
+            None => return batch.planned(request, Plan::from_database(), String::new(), None, &[]),
         }
     }
     let known = batch.files_read().await?;

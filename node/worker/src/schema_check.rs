@@ -78,7 +78,7 @@ fn outputs(version: &CheckedVersion, stable: &CheckedVersion) -> Result<RowOutpu
     Ok(RowOutputs {
         version: version.label.clone(),
         tensors: outputs.iter().zip(&version.outputs).flat_map(tensor).collect(),
-        ranks: Arc::new(OutputRanks::of(&inputs, &outputs)),
+        ranks: Arc::new(OutputRanks::new(&inputs, &outputs)),
         ..RowOutputs::default()
     })
 }

@@ -58,7 +58,7 @@ impl Checkpoints {
         let (mut from, mut state) =
             self.newest_by(index.get())?.map_or_else(Default::default, |(at, state)| (at + 1, state));
         let end = index.get() + 1;
-        let gaps = history.lock().gaps().of_class(EventClass::Audit).within(&(from..end));
+        let gaps = history.lock().gaps().for_class(EventClass::Audit).within(&(from..end));
         if !gaps.lost().is_empty() {
             return Ok(Err(gaps.lost()));
         }
@@ -94,7 +94,7 @@ impl Checkpoints {
             let first_gap = history
                 .lock()
                 .gaps()
-                .of_class(EventClass::Audit)
+                .for_class(EventClass::Audit)
                 .within(&(start..end))
                 .iter()
                 .next()

@@ -378,7 +378,7 @@ impl History {
         if self.is_pinned() {
             return None;
         }
-        Merge::plan(&self.dir, lane.sealed(), &self.gaps().of_class(EventClass::Audit))
+        Merge::plan(&self.dir, lane.sealed(), &self.gaps().for_class(EventClass::Audit))
     }
 
     /// Drops the events after an index, for a restore. A crash meanwhile may drop earlier ones too.
@@ -469,7 +469,7 @@ impl History {
 
     pub fn lane_view(&self, class: EventClass) -> LaneView {
         let segments = self.lanes.get(&class).map(SegmentLane::view).unwrap_or_default();
-        LaneView { segments, gaps: self.gaps().of_class(class) }
+        LaneView { segments, gaps: self.gaps().for_class(class) }
     }
 
     /// Returns the events of the page that [`HistoryView::read`] finds from `from` on.

@@ -67,7 +67,7 @@ impl Absences {
     }
 
     /// Members that have been silent for at least `limit`.
-    pub(super) fn of_at_least(&self, limit: Duration) -> BTreeSet<NodeId> {
+    pub(super) fn absent_for(&self, limit: Duration) -> BTreeSet<NodeId> {
         self.away.iter().filter(|(_, away)| **away >= limit).map(|(node, _)| *node).collect()
     }
 
@@ -146,8 +146,8 @@ mod tests {
         let mut absences = Absences::open(dir.path(), now);
         absences.skip(now + Duration::from_secs(50));
         absences.update(now + Duration::from_secs(60), &nodes(&[1, 2]), |node| node.get() == 1);
-        assert_eq!(absences.of_at_least(Duration::from_secs(10)), nodes(&[2]));
-        assert_eq!(absences.of_at_least(Duration::from_secs(11)), nodes(&[]));
+        assert_eq!(absences.absent_for(Duration::from_secs(10)), nodes(&[2]));
+        assert_eq!(absences.absent_for(Duration::from_secs(11)), nodes(&[]));
     }
 
     #[tokio::test]
@@ -161,12 +161,12 @@ mod tests {
             absences.update(now, &members, |node| node.get() == 1);
             absences.keep(now).await;
         }
-        assert_eq!(absences.of_at_least(Duration::from_secs(1200)), nodes(&[2]));
+        assert_eq!(absences.absent_for(Duration::from_secs(1200)), nodes(&[2]));
 
         let mut again = Absences::open(dir.path(), now);
-        assert_eq!(again.of_at_least(Duration::from_secs(1200)), nodes(&[2]));
+        assert_eq!(again.absent_for(Duration::from_secs(1200)), nodes(&[2]));
         again.update(now + Duration::from_secs(86_400), &members, |node| node.get() == 1);
-        assert_eq!(again.of_at_least(Duration::from_secs(1260)), nodes(&[2]));
-        assert_eq!(again.of_at_least(Duration::from_secs(1261)), nodes(&[]));
+        assert_eq!(again.absent_for(Duration::from_secs(1260)), nodes(&[2]));
+        assert_eq!(again.absent_for(Duration::from_secs(1261)), nodes(&[]));
     }
 }

@@ -229,9 +229,9 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
         // openraft refuses a change until the leader has committed an entry of its own.
         let has_own_entry =
             metrics.last_applied.is_some_and(|log_id| log_id.leader_id == metrics.vote.leader_id);
-        let mut gone = self.absences.of_at_least(NON_VOTING_FORGET_AFTER);
+        let mut gone = self.absences.absent_for(NON_VOTING_FORGET_AFTER);
         gone.retain(|node| applied.state.members.get(*node).is_some_and(|member| is_non_voting(member)));
-        gone.extend(self.absences.of_at_least(self.config.forget_after));
+        gone.extend(self.absences.absent_for(self.config.forget_after));
         MembershipView {
             this_node: self.consensus.node_id(),
             members: applied.state.members.iter().map(|member| (member.node_id, seen(member))).collect(),

@@ -109,7 +109,7 @@ pub struct CertifiedIdentity {
 
 impl Authority {
     /// Derives the authority called `name` from the secret.
-    pub fn of(secret: &ClusterSecret, name: &str) -> Result<Self, rcgen::Error> {
+    pub fn new(secret: &ClusterSecret, name: &str) -> Result<Self, rcgen::Error> {
         let mut key = Err(rcgen::Error::CouldNotParseKeyPair);
         for attempt in 0..KEY_TRIES {
             let number = secret.derive(&format!("{name} {attempt}"));
@@ -194,7 +194,7 @@ mod tests {
         let secret = ClusterSecret([7; SECRET_BYTES]);
         assert_eq!(secret.derive("a"), ClusterSecret([7; SECRET_BYTES]).derive("a"));
         assert_ne!(secret.derive("a"), secret.derive("b"));
-        let key = |name: &str| Authority::of(&secret, name).unwrap().issuer.key().public_key_raw().to_vec();
+        let key = |name: &str| Authority::new(&secret, name).unwrap().issuer.key().public_key_raw().to_vec();
         assert_eq!(key("peers"), key("peers"));
         assert_ne!(key("peers"), key("clients"));
     }

@@ -114,7 +114,7 @@ fn keys(secrets: &[ClusterSecret]) -> Result<Keys, NoKeys> {
     let said = |error: &dyn std::fmt::Display| NoKeys(error.to_string());
     let authorities: Vec<Authority> = secrets
         .iter()
-        .map(|secret| Authority::of(secret, AUTHORITY))
+        .map(|secret| Authority::new(secret, AUTHORITY))
         .collect::<Result<_, _>>()
         .map_err(|error| said(&error))?;
     let first = authorities.first().ok_or_else(|| said(&"there is no secret"))?;

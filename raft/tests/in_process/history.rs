@@ -61,7 +61,7 @@ async fn a_snapshot_is_installed_without_the_history_which_follows_after_restart
 
     let newcomer = join(&dir.path().join("new"), &founder).await;
     let gaps = newcomer.cluster.events().watch_gaps();
-    let audit_end = || gaps.borrow().of_class(EventClass::Audit).iter().next().unwrap().indexes.end;
+    let audit_end = || gaps.borrow().for_class(EventClass::Audit).iter().next().unwrap().indexes.end;
     eventually("the newer half", || audit_end() < 400).await;
     let read = newcomer.cluster.events().read(None, LogIndex::new(0), 10, Duration::ZERO).await;
     assert!(matches!(read, Err(HistoryError::Incomplete(gap)) if gap.indexes.start == 1));

@@ -43,7 +43,7 @@ fn read_forwards(history: &History, last: u64, limit: usize) -> Learned {
                 learned[1].extend(
                     history
                         .gaps()
-                        .of_class(EventClass::Audit)
+                        .for_class(EventClass::Audit)
                         .within(&(from..gap.indexes.start))
                         .iter()
                         .flat_map(|lost| lost.indexes.clone()),
@@ -93,7 +93,7 @@ proptest! {
         let mut last = 0;
         for (what, count) in steps {
             let new = records(last + 1..=last + count);
-            let newest_gap = history.gaps().of_class(EventClass::Audit).open().iter().next_back().cloned();
+            let newest_gap = history.gaps().for_class(EventClass::Audit).open().iter().next_back().cloned();
             match (what, newest_gap) {
                 (0..=4, _) => {
                     for (number, record) in new.chunks(1).enumerate() {

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use crate::log::{Log, set_route};
 
 fn some_state() -> State {
-    let mut log = Log::of_two();
+    let mut log = Log::with_two();
     log.push_ready("digits", "v1", 1);
     log.push_ready("digits", "v2", 2);
     log.accept(set_route("digits", &[("v1", 300_000), ("v2", 700_000)]));

@@ -111,7 +111,7 @@ impl Monitored for Alert {
 
 fn misconfigured_alerts(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let reading = |alert: &std::sync::Arc<starling_domain::Resource>| {
-        let AlertStatus { problem, .. } = AlertStatus::of(alert);
+        let AlertStatus { problem, .. } = AlertStatus::new(alert);
         (!problem.is_empty()).then(|| Reading::fact(ObjectRef::from(&alert.key), problem))
     };
     all_of::<Alert>(cluster.state).filter_map(reading).collect()
@@ -158,7 +158,7 @@ fn declared(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
         let (thing, first) = shown.first()?;
         let about: Vec<&str> = shown.iter().map(|(about, _)| about.as_str()).collect();
         let word = if fires { "firing" } else { "pending" };
-        let current = CurrentValues::of(alert, context);
+        let current = CurrentValues::new(alert, context);
         let now = current.as_ref().map_or_else(|| first.why.clone(), |now| now.describe(thing, &first.why));
         let now = if about.len() > 1 { format!("{thing}: {now}") } else { now };
         let resolving = if first.state == AlertState::Clearing { "; resolving" } else { "" };

@@ -16,7 +16,7 @@ pub struct CurrentValues {
 
 impl CurrentValues {
     /// Returns `None` if a newer binary has written the alert.
-    pub fn of(alert: &Resource, context: &mut EvaluationContext<'_>) -> Option<Self> {
+    pub fn new(alert: &Resource, context: &mut EvaluationContext<'_>) -> Option<Self> {
         let condition = spec_of::<Alert>(alert)?.when.read().ok()?;
         Some(Self { seen: ConditionReadings::through(&condition, context), condition })
     }

@@ -74,7 +74,7 @@ fn thread(told: u64, notify: &[String]) -> String {
 pub fn reminders(context: &mut EvaluationContext<'_>, at: WallTime) -> BTreeMap<String, Message> {
     let mut by_contact: BTreeMap<String, Vec<SubjectAlert<'_>>> = BTreeMap::new();
     for alert in all_of::<Alert>(context.state).filter(|alert| !alert.details.is_empty()) {
-        let current = CurrentValues::of(alert, context);
+        let current = CurrentValues::new(alert, context);
         for (about, detail) in &alert.details {
             let Some(mut episode) =
                 Episode::read(detail).filter(|episode| episode.notified_at(detail.index).is_some())

@@ -119,7 +119,7 @@ impl<'a> EvaluationContext<'a> {
             return Rc::clone(seen);
         }
         let mut readings = if signal.is_of_requests() {
-            self.of_requests(signal, per, over)
+            self.for_requests(signal, per, over)
         } else if signal.is_of_labels() {
             let name = custom.as_ref().map_or_else(|| signal.name(), CustomMetricName::as_str);
             quality::readings(&self.cluster(), name, per, over)
@@ -133,7 +133,7 @@ impl<'a> EvaluationContext<'a> {
         readings
     }
 
-    fn of_requests(&mut self, signal: Signal, per: Per, over: Duration) -> Readings {
+    fn for_requests(&mut self, signal: Signal, per: Per, over: Duration) -> Readings {
         let counted = match self.counted.get(&(per, over)) {
             Some(counted) => Rc::clone(counted),
             None => {
@@ -185,7 +185,7 @@ impl<'a> EvaluationContext<'a> {
         }
     }
 
-    fn of_machines(&self, signal: Signal) -> Vec<Reading> {
+    fn for_machines(&self, signal: Signal) -> Vec<Reading> {
         let machines: BTreeMap<u64, _> =
             self.live_reports().filter_map(|report| Some((report.node_id, report.machine?))).collect();
         let mut clocks: Vec<i64> = machines.values().map(|machine| machine.clock_ahead_us).collect();
@@ -195,7 +195,7 @@ impl<'a> EvaluationContext<'a> {
         let reading = |node_id: NodeId| {
             let value = machines.get(&node_id.get()).and_then(|machine| match signal {
                 Signal::ClockSkew => Some(machine.clock_ahead_us.abs_diff(clock) as f64 / 1e6),
-                _ => signal.of_machine(machine),
+                _ => signal.for_machine(machine),
             });
             Reading::amount(ObjectRef::Node(node_id), value)
         };
@@ -218,7 +218,7 @@ impl<'a> EvaluationContext<'a> {
             Signal::NodesWanted => vec![nodes_wanted(self.live_reports())],
             Signal::CertificateTimeLeft => certificates::certificates_left(self.state, self.live_reports()),
             Signal::CertificateFailing => certificates::failing_certificates(self.live_reports()),
-            _ if signal.per() == [Per::Node] => self.of_machines(signal),
+            _ if signal.per() == [Per::Node] => self.for_machines(signal),
             _ => Vec::new(),
         }
     }

@@ -29,7 +29,7 @@ struct Places {
 }
 
 impl Counted {
-    fn of_subjects(cluster: &ClusterView<'_>, per: Per) -> (Self, Places) {
+    fn from_subjects(cluster: &ClusterView<'_>, per: Per) -> (Self, Places) {
         let mut counted = Self::default();
         let mut by_id = HashMap::new();
         let mut add = |id: (u64, u64), about: ObjectRef| {
@@ -84,7 +84,7 @@ impl Counted {
 }
 
 pub(super) fn count(cluster: &ClusterView<'_>, per: Per, over: Duration) -> Counted {
-    let (mut counted, places) = Counted::of_subjects(cluster, per);
+    let (mut counted, places) = Counted::from_subjects(cluster, per);
     let is_wanted = |window: &&Window| window.over_ms == over.as_secs() * 1_000;
     let members = cluster.state.members.iter().count();
     let mut of_cluster = cluster.reports.iter().flat_map(|report| &report.cluster_windows);

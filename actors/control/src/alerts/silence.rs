@@ -125,7 +125,7 @@ mod tests {
             let (name, document) = Silence::declare("errors", only, Timestamp::UNIX_EPOCH, "digits moves");
             assert_eq!(name, expected);
             assert_eq!(
-                Document::read(document, &[KindInfo::of::<Silence>()]).unwrap().key.name.as_str(),
+                Document::read(document, &[KindInfo::new::<Silence>()]).unwrap().key.name.as_str(),
                 expected
             );
         }

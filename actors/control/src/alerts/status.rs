@@ -32,7 +32,7 @@ pub(super) struct AlertStatus {
 }
 
 impl AlertStatus {
-    pub(super) fn of(alert: &Resource) -> Self {
+    pub(super) fn new(alert: &Resource) -> Self {
         alert.status.as_ref().and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
     }
 }
@@ -57,7 +57,7 @@ pub(super) fn update(
         subjects.push(about);
         began = began.into_iter().chain([episode.since]).min();
     }
-    let known = AlertStatus::of(resource);
+    let known = AlertStatus::new(resource);
     let names: Vec<&str> = policy.alert.notify.iter().map(String::as_str).collect();
     let unreached = unreachable::problem(contacts, &names, 0);
     let gap = gap(&policy.condition, context.state);

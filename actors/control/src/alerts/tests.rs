@@ -20,7 +20,8 @@ use crate::resources::document::spec_of;
 use crate::resources::{Document, KindInfo};
 use crate::test_states::TestState;
 
-const KINDS: &[KindInfo] = &[KindInfo::of::<Contact>(), KindInfo::of::<Alert>(), KindInfo::of::<Silence>()];
+const KINDS: &[KindInfo] =
+    &[KindInfo::new::<Contact>(), KindInfo::new::<Alert>(), KindInfo::new::<Silence>()];
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_mins(1);
@@ -127,7 +128,7 @@ impl World {
         if let Some(update) = update {
             self.cluster.apply(Command::Resource(ResourceCommand::SetStatuses { statuses: vec![update] }));
         }
-        status::AlertStatus::of(&self.watched()[0].resource)
+        status::AlertStatus::new(&self.watched()[0].resource)
     }
 
     /// The reasons that `starling status` gives for a signal.

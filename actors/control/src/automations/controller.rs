@@ -79,7 +79,7 @@ impl AutomationController {
         download_limit: Duration,
     ) -> Result<String, String> {
         let newer = || "a newer binary has written this automation; update this node".to_owned();
-        let one = AutomationState::of(automation).ok_or_else(newer)?;
+        let one = AutomationState::new(automation).ok_or_else(newer)?;
         let sources = &self.worker.sources;
         let (state, now) = self.worker.now();
         let mut but = obstacle(&one, &state).map(|obstacle| format!("; but {obstacle}")).unwrap_or_default();
@@ -157,7 +157,7 @@ impl Worker {
 
     /// Takes one step, and writes down what it has led to.
     async fn take(&self, automation: &Arc<Resource>, step: RunStep) {
-        let Some(one) = AutomationState::of(automation) else { return };
+        let Some(one) = AutomationState::new(automation) else { return };
         let news: Vec<DetailUpdate> = match (one.open(), step) {
             (None, _) => match self.sources.resolve_stable(&one).await {
                 Ok(resolved) => {
@@ -270,7 +270,7 @@ impl Controller for AutomationController {
         // The index must belong to the state.
         let (state, now) = self.worker.now();
         let all: Vec<AutomationState> =
-            all_of::<Automation>(&state).filter_map(AutomationState::of).collect();
+            all_of::<Automation>(&state).filter_map(AutomationState::new).collect();
         self.take_steps(&all, &state, now);
         let mut details = Vec::new();
         let mut statuses = Vec::new();

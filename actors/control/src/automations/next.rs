@@ -93,7 +93,7 @@ impl RunOutcome {
 
 impl AutomationState {
     /// Returns `None` if a newer binary has written the document.
-    pub fn of(resource: &Arc<Resource>) -> Option<Self> {
+    pub fn new(resource: &Arc<Resource>) -> Option<Self> {
         let automation = spec_of(resource)?;
         let runs = runs_of(resource);
         let document: Value = serde_json::from_str(&resource.document).ok()?;

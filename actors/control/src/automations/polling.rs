@@ -36,7 +36,7 @@ pub(super) struct PollFailure {
 }
 
 impl PollFailure {
-    pub fn of(automation: &Resource) -> Option<Self> {
+    pub fn new(automation: &Resource) -> Option<Self> {
         serde_json::from_str(&automation.details.get(SOURCE)?.text).ok()
     }
 }
@@ -139,7 +139,7 @@ fn end_like(one: &AutomationState, open: &RunRecord, last: &AutomationRun, now: 
 
 /// Notes a failed poll. After the contacts were notified, only a new reason is written to the log.
 pub(super) fn on_failure(one: &AutomationState, why: &str, now: StepTime) -> Option<DetailUpdate> {
-    let known = PollFailure::of(&one.resource).unwrap_or_default();
+    let known = PollFailure::new(&one.resource).unwrap_or_default();
     let why = shortened(why, WHY_CHARACTERS_MAX);
     if known.failures >= FAILURES_BEFORE_NOTIFYING {
         if why == known.why {
@@ -165,7 +165,7 @@ pub(super) fn on_failure(one: &AutomationState, why: &str, now: StepTime) -> Opt
 
 /// Notes that a source can be polled again.
 pub(super) fn on_recovery(one: &AutomationState) -> Option<DetailUpdate> {
-    let known = PollFailure::of(&one.resource)?;
+    let known = PollFailure::new(&one.resource)?;
     let tell = (known.failures >= FAILURES_BEFORE_NOTIFYING).then_some(RunNotification::Works);
     let failure = PollFailure { state: "ok".to_owned(), why: String::new(), tell, ..known };
     Some(DetailUpdate { is_last: true, ..update_failure(one, &failure) })

@@ -48,7 +48,7 @@ pub(super) fn status(one: &AutomationState, state: &State, now: StepTime) -> Opt
             RunStep::End(_) => return None,
         };
         ("running", run.run.began.clone(), reason)
-    } else if let Some(trouble) = PollFailure::of(resource)
+    } else if let Some(trouble) = PollFailure::new(resource)
         && one.automation.when.source().is_some()
     {
         ("failing", trouble.since, trouble.why)

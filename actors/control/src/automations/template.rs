@@ -85,7 +85,7 @@ impl Kind for Template {
 
     fn check(&self) -> Result<(), FieldError> {
         check_plan(&self.example()?).map_err(|(path, problem)| {
-            let problem = problem.of(&path);
+            let problem = problem.for_field(&path);
             FieldError::new(path, problem)
         })
     }

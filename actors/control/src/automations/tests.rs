@@ -20,7 +20,7 @@ use crate::sources::ResolvedSource;
 use crate::test_states::{TestState, canary};
 
 const KINDS: &[KindInfo] =
-    &[KindInfo::of::<Automation>(), KindInfo::of::<Template>(), KindInfo::of::<crate::alerts::Alert>()];
+    &[KindInfo::new::<Automation>(), KindInfo::new::<Template>(), KindInfo::new::<crate::alerts::Alert>()];
 
 const MINUTE_MICROS: u64 = 60_000_000;
 
@@ -54,7 +54,7 @@ impl World {
 
     fn one(&self) -> AutomationState {
         let key = ResourceKey { kind: "Automation".parse().unwrap(), name: "champion".parse().unwrap() };
-        AutomationState::of(self.cluster.state.resources.get(&key).unwrap()).unwrap()
+        AutomationState::new(self.cluster.state.resources.get(&key).unwrap()).unwrap()
     }
 
     fn now(&self) -> StepTime {

@@ -37,7 +37,7 @@ pub struct ContactStatus {
 
 impl ContactStatus {
     /// Returns `None` if the contact has no status yet.
-    pub(super) fn of(contact: &Resource) -> Option<Self> {
+    pub(super) fn new(contact: &Resource) -> Option<Self> {
         serde_json::from_str(contact.status.as_ref()?).ok()
     }
 }
@@ -73,21 +73,21 @@ impl Monitored for Contact {
 fn failing_contacts(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let reading = |contact: &Arc<Resource>| {
         let fact = Reading::fact(ObjectRef::from(&contact.key), problem(contact)?);
-        Some(Reading { since: ContactStatus::of(contact)?.since.parse().ok(), ..fact })
+        Some(Reading { since: ContactStatus::new(contact)?.since.parse().ok(), ..fact })
     };
     all_of::<Contact>(cluster.state).filter_map(reading).collect()
 }
 
 /// Returns the reason in a contact's status, if the contact is not ready.
 pub fn problem(contact: &Resource) -> Option<String> {
-    let status = ContactStatus::of(contact)?;
+    let status = ContactStatus::new(contact)?;
     if status.state == ContactState::Ready { None } else { status.reason }
 }
 
 /// Returns the reason why the leader cannot tell the contact, as the contact's status says.
 pub fn why_unreachable(contact: &Resource) -> Option<String> {
     let problem = problem(contact)?;
-    ContactStatus::of(contact)?.missing_on.is_none().then_some(problem)
+    ContactStatus::new(contact)?.missing_on.is_none().then_some(problem)
 }
 
 pub(super) fn changes<'a>(
@@ -98,8 +98,8 @@ pub(super) fn changes<'a>(
 }
 
 fn news_of(contact: &Resource, facts: &ContactFacts) -> Option<StatusUpdate> {
-    let known = ContactStatus::of(contact);
-    let last = LastDelivery::of(contact);
+    let known = ContactStatus::new(contact);
+    let last = LastDelivery::from_contact(contact);
     let verdict = last.as_ref().and_then(|(last, _)| last.verdict(contact));
     let missing_on = known.as_ref().and_then(|known| known.missing_on);
     let (state, reason, missing_on) = match (facts.unreadable.get(&contact.revision), verdict) {
@@ -133,10 +133,10 @@ pub(super) fn forgotten<'a>(
 ) -> Vec<DetailUpdate> {
     let mut kept = 0;
     let is_failing = |contact: &Resource| {
-        ContactStatus::of(contact).is_some_and(|status| status.state == ContactState::Failing)
+        ContactStatus::new(contact).is_some_and(|status| status.state == ContactState::Failing)
     };
     let forget = |contact: &Arc<Resource>| {
-        let (last, detail) = LastDelivery::of(contact)?;
+        let (last, detail) = LastDelivery::from_contact(contact)?;
         let has_failed = last.verdict(contact).is_some_and(|verdict| verdict.is_err());
         let is_kept = if has_failed {
             !facts.unreadable.contains_key(&contact.revision)

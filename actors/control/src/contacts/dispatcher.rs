@@ -121,7 +121,7 @@ impl NotificationDispatcher {
         let Ok(applied) = self.consensus.linearize(READ_TIMEOUT).await else { return };
         // Only the leader can tell when the secret is no longer missing.
         let misses_secret = |contact: &Resource| {
-            ContactStatus::of(contact).is_some_and(|status| status.state == ContactState::SecretMissing)
+            ContactStatus::new(contact).is_some_and(|status| status.state == ContactState::SecretMissing)
         };
         let contact = applied.state.resources.get(key).filter(|contact| !misses_secret(contact));
         let facts = ContactFacts { now: now(), ..ContactFacts::default() };

@@ -73,12 +73,12 @@ impl LastDelivery {
         let thread = if message.entry.is_some() { message.about.clone() } else { String::new() };
         let why = shortened(&why, WHY_CHARACTERS_MAX);
         let revision = told.revision.get();
-        let after_status = ContactStatus::of(now).map(|status| status.since).unwrap_or_default();
+        let after_status = ContactStatus::new(now).map(|status| status.since).unwrap_or_default();
         Self { state, why, revision, entry: message.entry, thread, after_status }
     }
 
     /// Returns `None` if no message was sent, or if a newer binary has written the result.
-    pub fn of(contact: &Resource) -> Option<(Self, &Detail)> {
+    pub fn from_contact(contact: &Resource) -> Option<(Self, &Detail)> {
         let detail = contact.details.get(LAST_MESSAGE)?;
         Some((serde_json::from_str(&detail.text).ok()?, detail))
     }
@@ -86,7 +86,7 @@ impl LastDelivery {
     /// Whether the contact works with its current document; `None` if that is not known.
     pub fn verdict(&self, contact: &Resource) -> Option<Result<(), &str>> {
         // While a cluster is updated, nodes of the release before write their results only into the status.
-        let is_older = ContactStatus::of(contact)
+        let is_older = ContactStatus::new(contact)
             .is_some_and(|status| status.last_message.is_none() && status.since != self.after_status);
         match self.state {
             _ if is_older || self.revision != contact.revision.get() => None,
@@ -107,8 +107,8 @@ pub(super) fn changed(
     outcome: &Result<(), DeliveryError>,
 ) -> Option<DetailUpdate> {
     let heard = LastDelivery::new(told, now, message, outcome);
-    let known = LastDelivery::of(now).map(|(known, _)| known);
-    let seems_well = ContactStatus::of(now).is_none_or(|status| status.state != ContactState::Failing);
+    let known = LastDelivery::from_contact(now).map(|(known, _)| known);
+    let seems_well = ContactStatus::new(now).is_none_or(|status| status.state != ContactState::Failing);
     let is_news = match heard.verdict(now) {
         None => false,
         Some(verdict) => match known.as_ref().and_then(|known| known.verdict(now)) {

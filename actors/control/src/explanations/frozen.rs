@@ -33,7 +33,7 @@ impl StoredBackground {
         Self { ordinal: version.ordinal.get(), sha256, rows, query: digest_of_query(factors) }
     }
 
-    fn of(detail: &Detail) -> Option<Self> {
+    fn from_detail(detail: &Detail) -> Option<Self> {
         serde_json::from_str(&detail.text).ok()
     }
 
@@ -45,13 +45,13 @@ impl StoredBackground {
 
 /// The background of a version; `None` if it is still to be frozen.
 pub fn of_version(declared: &Resource, version: &Version) -> Option<StoredBackground> {
-    let frozen = StoredBackground::of(declared.details.get(version.label.as_str())?)?;
+    let frozen = StoredBackground::from_detail(declared.details.get(version.label.as_str())?)?;
     (frozen.ordinal == version.ordinal.get()).then_some(frozen)
 }
 
 /// The backgrounds of all versions, by ordinal.
 pub fn all(declared: &Resource) -> BTreeMap<Ordinal, StoredBackground> {
-    let frozen = declared.details.values().filter_map(StoredBackground::of);
+    let frozen = declared.details.values().filter_map(StoredBackground::from_detail);
     frozen.map(|frozen| (Ordinal::new(frozen.ordinal), frozen)).collect()
 }
 
@@ -101,7 +101,7 @@ mod tests {
 
     fn declared(cluster: &TestState) -> Arc<Resource> {
         let kind = "Factors".parse().unwrap();
-        let found = cluster.state.resources.of_kind(&kind).next().cloned();
+        let found = cluster.state.resources.for_kind(&kind).next().cloned();
         found.unwrap()
     }
 

@@ -49,7 +49,7 @@ impl DecisionTimes {
 
     /// Returns the last time that is known to be before a decision. `None`: the decision was made after the
     /// last mark.
-    pub fn of(&self, decision: DecisionNumber) -> Option<LogTime> {
+    pub fn get(&self, decision: DecisionNumber) -> Option<LogTime> {
         let place = self.marks.partition_point(|mark| mark.until < decision);
         let next = self.marks.get(place)?;
         if next.until.boot == decision.boot {
@@ -98,7 +98,7 @@ mod tests {
     #[test]
     fn a_decision_is_as_old_as_those_that_were_counted_with_it() {
         let times = times(&[(1, 10, 100), (1, 20, 200), (3, 5, 300)]);
-        let of = |boot, sequence| times.of(DecisionNumber { boot, sequence }).map(LogTime::as_micros);
+        let of = |boot, sequence| times.get(DecisionNumber { boot, sequence }).map(LogTime::as_micros);
         assert_eq!([of(1, 1), of(1, 10), of(1, 11)], [Some(100), Some(100), Some(200)]);
         assert_eq!(of(1, 25), Some(200), "its life ended before the next mark");
         assert_eq!([of(3, 5), of(3, 6), of(4, 1)], [Some(300), None, None]);
@@ -123,7 +123,7 @@ mod tests {
         let marks: Vec<_> = (1..=10_000).map(|number| (1, number * 10, number)).collect();
         let times = times(&marks);
         assert!(times.marks().len() <= MARKS_MAX);
-        let of = |sequence| times.of(DecisionNumber { boot: 1, sequence }).map(LogTime::as_micros);
+        let of = |sequence| times.get(DecisionNumber { boot: 1, sequence }).map(LogTime::as_micros);
         assert_eq!(of(99_991), Some(10_000));
         let old = of(10_000).unwrap();
         assert!((1_000..1_100).contains(&old), "{old}");

@@ -117,7 +117,7 @@ impl RewardRule {
             RewardInput::Nothing => return Err(NoReward::empty()),
             RewardInput::Flag(flag) => Fixed::from_bool(*flag),
             RewardInput::Label(label) => {
-                let reward = self.of_label(label)?;
+                let reward = self.for_label(label)?;
                 let worth = |error| format!("the label counts for {reward}: {error}");
                 return self.within_bounds(reward).map_err(|error| NoReward::OutOfRange(worth(error)));
             }
@@ -146,7 +146,7 @@ impl RewardRule {
         Ok(reward)
     }
 
-    fn of_label(&self, label: &str) -> Result<Fixed, NoReward> {
+    fn for_label(&self, label: &str) -> Result<Fixed, NoReward> {
         if let Some(reward) = self.labels.get(label) {
             return Ok(*reward);
         }

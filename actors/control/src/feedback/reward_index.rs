@@ -67,7 +67,7 @@ pub struct RewardIndex {
 impl RewardIndex {
     /// Finds the files without reading them.
     pub fn open(names: &[String], folder: String) -> Self {
-        let files = names.iter().filter_map(|name| Some((ChunkId::of_file(&folder, name)?, ()))).collect();
+        let files = names.iter().filter_map(|name| Some((ChunkId::from_file(&folder, name)?, ()))).collect();
         Self { folder, chunks: BTreeMap::new(), files, uses: 0 }
     }
 
@@ -220,7 +220,7 @@ impl ChunkId {
         format!("{folder}/{:010}-{:013}{metric}", self.boot, self.chunk)
     }
 
-    fn of_file(folder: &str, name: &str) -> Option<Self> {
+    fn from_file(folder: &str, name: &str) -> Option<Self> {
         let mut parts = name.strip_prefix(folder)?.strip_prefix('/')?.splitn(3, '-');
         let boot = parts.next()?.parse().ok()?;
         let chunk = parts.next()?.parse().ok()?;

@@ -483,7 +483,7 @@ impl<D: FileStore> RewardJournal<D> {
                 RewardState::default()
             };
             let times = &inheritance.account.times;
-            let counted = times.of(key.decision).or_else(|| times.newest());
+            let counted = times.get(key.decision).or_else(|| times.newest());
             let age = inheritance.age(moment.log_time, self.limits.horizon, key, reward_state);
             return Ok((age, counted, reward_state));
         }
@@ -493,7 +493,7 @@ impl<D: FileStore> RewardJournal<D> {
             Age::Young if is_looked_at => own.rewarded.state(&self.disk, key)?,
             _ => RewardState::default(),
         };
-        Ok((age, own.times.of(key.decision).or(self.counted_at), reward_state))
+        Ok((age, own.times.get(key.decision).or(self.counted_at), reward_state))
     }
 
     pub(super) fn write(&mut self, content: Content) -> Result<(), LaneError> {

@@ -179,7 +179,7 @@ impl Learner {
     /// belongs to the slice in which its decision was `counted`, which is slightly earlier. An inexact
     /// `counted` may be later than the decision and is then ignored.
     fn slice_of(&self, decision: &Decision, counted: Option<LogTime>) -> u32 {
-        if let Some(draw) = self.rollout.missing_by_unit().and_then(|_| DrawCell::of(decision)) {
+        if let Some(draw) = self.rollout.missing_by_unit().and_then(|_| DrawCell::new(decision)) {
             return self.rollout.slice_of(draw.at);
         }
         let drawn = decision.drawn.map(|drawn| drawn.at());

@@ -229,7 +229,7 @@ impl InferenceLogInner {
         let background = allowed(cases, &redacted_inputs(state, model.name.as_str(), version));
         // Only the loaded model knows whether it takes gaps, but all other faults show here already.
         let any_gaps = InputRules { is_table: true, ..InputRules::default() };
-        Background::of_request(&version.signature, &any_gaps, background.clone())
+        Background::from_request(&version.signature, &any_gaps, background.clone())
             .map_err(|error| error.to_string())?;
         Ok(Arc::new(ExplanationSetup::new(
             factors.top as usize,

@@ -125,7 +125,7 @@ impl BatchLog {
         let arrived_unix_us = unix_micros(SystemTime::now());
         let redactor = Redactor { rules: &self.resolved, hasher: &self.hasher };
         let declared = |name: &str| Some(self.resolved.inputs.get(name)?.data_type);
-        let (gaps, inputs) = InputGaps::of(rows.inputs, declared);
+        let (gaps, inputs) = InputGaps::new(rows.inputs, declared);
         let mut inputs = redactor.all(inputs, &self.resolved.inputs, true);
         gaps.mark(&mut inputs);
         let gaps = InputGaps::take_from(&mut rows.outputs);

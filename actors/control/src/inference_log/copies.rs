@@ -129,7 +129,7 @@ impl InferenceLogInner {
             let kept = [STAMP, CHANGED, OWNER];
             fetch_tables(&self.peers, (node, node), &copy, choice, existing, &kept).await?
         };
-        if let Some(listed) = TableStamps::of_listing(&listing) {
+        if let Some(listed) = TableStamps::from_listing(&listing) {
             // Otherwise the names of deleted models would stay for ever.
             stamps.retain(|table| copy.join(table).exists());
             stamps.merge(&listed.part(choice));
@@ -153,7 +153,7 @@ impl InferenceLogInner {
             return Ok(());
         }
         let (incoming, listing) = self.fetch_aside(holder, node, &self.copy_of(node), &choice).await?;
-        let fetched = TableStamps::of_listing(&listing).unwrap_or_default().part(&choice);
+        let fetched = TableStamps::from_listing(&listing).unwrap_or_default().part(&choice);
         let _writing = self.writing.lock().await;
         let _copying = self.copying.lock().await;
         self.upkeep.release_copies().await;
@@ -173,7 +173,7 @@ impl InferenceLogInner {
         fs::create_dir_all(&copy)?;
         // The holder's retention and erasures may have changed these tables.
         mark_changed(&copy)?;
-        replace_tables(&copy, incoming, choice, |table| fetched.of(table) > stamps.of(table))?;
+        replace_tables(&copy, incoming, choice, |table| fetched.get(table) > stamps.get(table))?;
         unless_missing(fs::remove_file(copy.join(EMPTY)))?;
         stamps.merge(fetched);
         self.stamp_copy(node, &stamps)
@@ -309,7 +309,7 @@ impl InferenceLogInner {
             let stamps = read_stamps(copy);
             let now = starling_timing::unix_micros();
             let age = starling_timing::as_micros(age);
-            tables.retain(|table| stamps.of(table).at.as_unix_micros().abs_diff(now) >= age);
+            tables.retain(|table| stamps.get(table).at.as_unix_micros().abs_diff(now) >= age);
         }
         Ok(tables)
     }

@@ -23,14 +23,14 @@ pub(super) struct TableStamps {
 
 impl TableStamps {
     pub(super) fn unstamped() -> Self {
-        Self::of_all(UNSTAMPED)
+        Self::for_all_tables(UNSTAMPED)
     }
 
-    pub(super) fn of_all(all: CopyStamp) -> Self {
+    pub(super) fn for_all_tables(all: CopyStamp) -> Self {
         Self { all, ..Self::default() }
     }
 
-    pub(super) fn of(&self, table: &str) -> CopyStamp {
+    pub(super) fn get(&self, table: &str) -> CopyStamp {
         self.newer.get(table).copied().unwrap_or(self.all)
     }
 
@@ -41,7 +41,7 @@ impl TableStamps {
     /// The stamps of a copy that has taken the chosen tables from this one.
     pub(super) fn part(&self, choice: &TableChoice) -> Self {
         let TableChoice::Only(tables) = choice else { return self.clone() };
-        let newer = tables.iter().map(|table| (table.clone(), self.of(table)));
+        let newer = tables.iter().map(|table| (table.clone(), self.get(table)));
         Self { newer: newer.collect(), ..Self::default() }
     }
 
@@ -53,7 +53,7 @@ impl TableStamps {
     /// Keeps the later stamp of each table.
     pub(super) fn merge(&mut self, other: &Self) {
         for (table, stamp) in &other.newer {
-            self.newer.insert(table.clone(), self.of(table).max(*stamp));
+            self.newer.insert(table.clone(), self.get(table).max(*stamp));
         }
         self.all = self.all.max(other.all);
         self.newer.retain(|_, stamp| *stamp > self.all);
@@ -66,7 +66,7 @@ impl TableStamps {
             TableChoice::All => Vec::from_iter(self.newer.keys()),
             TableChoice::Only(tables) => Vec::from_iter(tables),
         };
-        let newer = Vec::from_iter(candidates.into_iter().filter(|table| self.of(table) > own.of(table)));
+        let newer = Vec::from_iter(candidates.into_iter().filter(|table| self.get(table) > own.get(table)));
         (!newer.is_empty()).then(|| TableChoice::only(newer))
     }
 
@@ -93,7 +93,7 @@ impl TableStamps {
     }
 
     /// `None` if the node that has answered keeps no tables.
-    pub(super) fn of_listing(listing: &RecordFilesResponse) -> Option<Self> {
+    pub(super) fn from_listing(listing: &RecordFilesResponse) -> Option<Self> {
         let stamped = listing.stamp.map(|all| Self::from_wire(all, &listing.newer_tables));
         stamped.or_else(|| (!listing.files.is_empty()).then(Self::unstamped))
     }

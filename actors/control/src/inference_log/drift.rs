@@ -221,7 +221,7 @@ async fn keep_looking(record: Arc<InferenceLogInner>, looks: Arc<DriftResults>) 
 fn main_reference(state: &State, model: &str) -> Option<(LogIndex, DriftReference)> {
     let model = state.models.get(model)?;
     let version = state.favoured_version(model)?;
-    let (revision, reference) = DriftReference::of_version(state, model, &version)?;
+    let (revision, reference) = DriftReference::from_version(state, model, &version)?;
     Some((revision, reference.without_redacted(state, &version)))
 }
 

@@ -216,7 +216,7 @@ impl DriftReference {
     }
 
     /// Returns the stored reference of a version, with the revision of its resource.
-    pub fn of_version(state: &State, model: &Model, version: &Version) -> Option<(LogIndex, Self)> {
+    pub fn from_version(state: &State, model: &Model, version: &Version) -> Option<(LogIndex, Self)> {
         let name = Self::name_of(model.name.as_str(), version.label.as_str());
         let key = ResourceKey { kind: Self::NAME.parse().ok()?, name: name.parse().ok()? };
         let resource = state.resources.get(&key)?;

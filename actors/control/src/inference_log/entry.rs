@@ -72,7 +72,7 @@ fn shadow(captured: CapturedShadow, hasher: &Hasher, cache: &mut RulesCache) -> 
     let first = tensors.first().and_then(|(_, tensor)| tensor.shape.first().copied());
     let rows = if kept.rules.has_rows { first.and_then(|rows| u32::try_from(rows).ok()) } else { None };
     let mut logged_outputs = kept.all(tensors, &kept.rules.outputs, false);
-    InputGaps::of_outputs(&response).mark(&mut logged_outputs);
+    InputGaps::from_outputs(&response).mark(&mut logged_outputs);
     Shadow {
         model: shadow.key.model.to_string(),
         decision: decision.to_string(),
@@ -184,7 +184,7 @@ impl Redactor<'_> {
         let is_own = |name: &str| self.rules.inputs.contains_key(name) || !schema.knows(name);
         let own_type = |name: &str| Some(self.rules.inputs.get(name)?.data_type);
         let (mut gaps, mut all) =
-            InputGaps::of(&listed, |name| own_type(name).or_else(|| schema.field(name)?.data_type));
+            InputGaps::new(&listed, |name| own_type(name).or_else(|| schema.field(name)?.data_type));
         if let Some(response) = response {
             input_gaps::decode(&mut all, &listed, response, &notes.feast_times);
             gaps.resolve_cells(&mut all, notes);
@@ -219,7 +219,7 @@ impl Redactor<'_> {
         gaps.mark(&mut logged_inputs);
         let mut logged_outputs = self.all(answered, &self.rules.outputs, false);
         if let Some(response) = response {
-            InputGaps::of_outputs(response).mark(&mut logged_outputs);
+            InputGaps::from_outputs(response).mark(&mut logged_outputs);
         }
         let is_extra =
             |name: &str| schema.field(name).is_some_and(|field| field.is_kept || field.is_lookup_key);
@@ -317,7 +317,7 @@ impl Redactor<'_> {
     }
 
     fn hashed(&self, datatype: DataType, raw: &Bytes) -> Bytes {
-        let hashes: Vec<String> = Elements::of(datatype, raw)
+        let hashes: Vec<String> = Elements::new(datatype, raw)
             .iter()
             .map(|element| self.hasher.hash(&text(datatype, element)))
             .collect();
@@ -390,7 +390,7 @@ mod tests {
     fn numbers_are_hashed_as_people_write_them() {
         let hasher = Hasher::new(b"key").unwrap();
         let one = |datatype, bytes: &[u8]| {
-            String::from_utf8(text(datatype, Elements::of(datatype, bytes).get(0).unwrap()).into()).unwrap()
+            String::from_utf8(text(datatype, Elements::new(datatype, bytes).get(0).unwrap()).into()).unwrap()
         };
         assert_eq!(one(DataType::Int32, &(-7_i32).to_le_bytes()), "-7");
         assert_eq!(one(DataType::Int64, &42_i64.to_le_bytes()), "42");

@@ -37,7 +37,7 @@ impl InferenceLogInner {
             id_in_later_clusters(owner.cluster, owner.node)
         };
         if !is_member(node) {
-            self.keep_as_copy(&tables, node, &TableStamps::of_all(owner.change))?;
+            self.keep_as_copy(&tables, node, &TableStamps::for_all_tables(owner.change))?;
         }
         Ok(())
     }

@@ -24,7 +24,7 @@ pub(super) struct InputGaps<'a> {
 
 impl<'a> InputGaps<'a> {
     /// Also returns all inputs, in the order of the request. A gap is a zero or an empty string in them.
-    pub(super) fn of(
+    pub(super) fn new(
         request: &'a ModelInferRequest,
         declared: impl Fn(&str) -> Option<DataType>,
     ) -> (Self, Vec<(&'a str, MessageTensor<'a>)>) {
@@ -50,7 +50,7 @@ impl<'a> InputGaps<'a> {
         (Self { positions, lengths }, tensors)
     }
 
-    pub(super) fn of_outputs(response: &'a ModelInferResponse) -> Self {
+    pub(super) fn from_outputs(response: &'a ModelInferResponse) -> Self {
         let positions = response.outputs.iter().filter_map(|output| {
             let positions = missing_positions(output.parameters.get(MISSING_PARAMETER)?)?;
             Some((output.name.as_str(), Vec::from_iter(positions)))

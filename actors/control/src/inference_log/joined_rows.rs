@@ -213,8 +213,8 @@ mod tests {
             };
             CaptureEntry::Prediction(Box::new(Captured {
                 rules: Arc::clone(&rules),
-                request: MessageCopy::of_request(&request),
-                response: Some(MessageCopy::of_response(&response)),
+                request: MessageCopy::from_request(&request),
+                response: Some(MessageCopy::from_response(&response)),
                 notes: None,
                 list: list.cloned().map(Arc::new),
                 defaults: Vec::new(),

@@ -43,7 +43,7 @@ impl FeedbackEntries {
                     let receipt = models.label(&label, &mut add);
                     // The reward needs no inference log.
                     let model = models.names.get(&feedback.decision.model_id);
-                    if model.is_some_and(|model| Ranking::of_model(state, model).is_some()) {
+                    if model.is_some_and(|model| Ranking::from_model(state, model).is_some()) {
                         models.feedback(&feedback, &mut add).map(|()| feedback)
                     } else {
                         Err(receipt)
@@ -133,7 +133,7 @@ impl Models<'_> {
                 "labels for a row or a request id, and `label_only`, need all nodes to run this release";
             return Receipt::because(Disposition::Invalid, reason);
         }
-        if label.item.is_some() && Ranking::of_model(self.state, model).is_none() {
+        if label.item.is_some() && Ranking::from_model(self.state, model).is_none() {
             return Receipt::because(
                 Disposition::Invalid,
                 format!("model '{model}' has no `rank`, so it has no items; name the 'row' instead"),

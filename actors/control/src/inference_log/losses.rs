@@ -56,7 +56,7 @@ impl InferenceLogInner {
                 let restored = predecessors::writer_of(&state, loss.index)
                     .and_then(|cluster| self.stamps_of(id_in_later_clusters(cluster.uuid(), loss.node_id)));
                 let stamps = restored.or_else(|| self.stamps_of(loss.node_id)).unwrap_or_default();
-                gap_of_tables(loss, models.iter().map(|model| stamps.of(model)).min())
+                gap_of_tables(loss, models.iter().map(|model| stamps.get(model)).min())
             }
         };
         let gaps = Vec::from_iter(state.members.handovers.losses().map(gap));

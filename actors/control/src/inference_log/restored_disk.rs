@@ -118,7 +118,7 @@ impl InferenceLogInner {
         let answers = self.tell(heard.into_iter().chain(silent.into_keys()).collect(), change).await;
         let is_older = self.disk.state.lock().older.iter().any(|start| start.last_change == change);
         if is_older {
-            let mut own = TableStamps::of_all(change);
+            let mut own = TableStamps::for_all_tables(change);
             for (holder, offered) in answers {
                 if let Err(error) = self.take_back(holder, &offered, &mut own).await {
                     tracing::warn!(%holder, %error, "rows that this disk lacks cannot be copied from another node");
@@ -141,10 +141,10 @@ impl InferenceLogInner {
         };
         let (incoming, listing) =
             self.fetch_aside(holder, self.consensus.node_id(), &tables, &choice).await?;
-        let fetched = TableStamps::of_listing(&listing).unwrap_or_default().part(&choice);
+        let fetched = TableStamps::from_listing(&listing).unwrap_or_default().part(&choice);
         let diverged = diverged_tables(&tables, &incoming, &choice)?;
         replace_tables(&tables, &incoming, &choice, |table| {
-            fetched.of(table) > own.of(table) && !diverged.contains(table)
+            fetched.get(table) > own.get(table) && !diverged.contains(table)
         })?;
         if diverged.is_empty() {
             own.merge(&fetched);

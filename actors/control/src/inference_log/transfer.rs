@@ -149,7 +149,7 @@ impl Source {
             let is_known = known.remove(path).is_some_and(|bytes| bytes == *size_bytes);
             let is_unchanged = is_data(path)
                 || matches!((existing, table_of(path)), (Existing::Earlier(stamps), Some(table))
-                    if stamps.of(table).boot == boot && !path.ends_with(LAST_CHECKPOINT));
+                    if stamps.get(table).boot == boot && !path.ends_with(LAST_CHECKPOINT));
             if !(is_known && is_unchanged) {
                 // A file that replaces one of its size needs no space.
                 wanted.push((path, if is_known { 0 } else { *size_bytes }));

@@ -155,7 +155,7 @@ impl JobRunner {
             job: format!("{}-{}", &cluster[..8], resource.uid),
             run: run_number(&run.id),
             model,
-            looked_up: LookedUpColumns::of_model(&self.consensus.applied().state, &job.model),
+            looked_up: LookedUpColumns::from_model(&self.consensus.applied().state, &job.model),
             signature: version.map(|version| version.signature.clone()),
             device: settings.device,
             config: JobsConfig { python, ..config.clone() },

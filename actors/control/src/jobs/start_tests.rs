@@ -16,7 +16,7 @@ use crate::resources::document::spec_of;
 use crate::resources::{Document, KindInfo};
 use crate::test_states::TestState;
 
-const KINDS: &[KindInfo] = &[KindInfo::of::<Job>()];
+const KINDS: &[KindInfo] = &[KindInfo::new::<Job>()];
 const NOW: &str = "2026-12-30T02:00:00Z";
 const DAY: Option<&str> = Some("2026-12-26");
 

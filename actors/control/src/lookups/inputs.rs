@@ -168,7 +168,7 @@ fn unusable_bindings(cluster: &ClusterView<'_>) -> Vec<Reading> {
         let exists = |name: &&str| all_of::<Lookup>(state).any(|lookup| lookup.key.name.as_str() == *name);
         let absent = inputs.lookups().into_iter().find(|name| !exists(name));
         let why = absent.map(|name| format!("lookup '{name}' does not exist"));
-        let why = why.or_else(|| inputs.unfit_default(&RequestSchema::of(state, model, None)))?;
+        let why = why.or_else(|| inputs.unfit_default(&RequestSchema::from_state(state, model, None)))?;
         Some(Reading::fact(ObjectRef::resource(Inputs::NAME, model.name.as_str()), why))
     };
     all_of::<Inputs>(state).filter_map(reading).collect()

@@ -13,7 +13,7 @@ pub struct LookedUpColumns {
 }
 
 impl LookedUpColumns {
-    pub fn of(schema: &RequestSchema) -> Self {
+    pub fn new(schema: &RequestSchema) -> Self {
         let source = |field: &RequestField| Some((field.name.clone(), field.looked_up.clone()?.lookup));
         let keys = schema.fields.iter().filter(|field| field.is_lookup_key);
         Self {
@@ -22,11 +22,11 @@ impl LookedUpColumns {
         }
     }
 
-    pub fn of_model(state: &State, model: &str) -> Self {
+    pub fn from_model(state: &State, model: &str) -> Self {
         state
             .models
             .get(model)
-            .map(|model| Self::of(&RequestSchema::of(state, model, None)))
+            .map(|model| Self::new(&RequestSchema::from_state(state, model, None)))
             .unwrap_or_default()
     }
 

@@ -69,7 +69,7 @@ impl LookupMetrics {
         })
     }
 
-    pub(super) fn of(&self, lookup: &str) -> StoreMetrics {
+    pub(super) fn get(&self, lookup: &str) -> StoreMetrics {
         let [timeouts, errors] = FAILURES.map(|reason| self.failures.with_label_values(&[lookup, reason]));
         let [found, cached, missing, invalid, failed] =
             OUTCOMES.map(|outcome| self.ids.with_label_values(&[lookup, outcome]));

@@ -87,7 +87,7 @@ impl Lookups {
             let name = resource.key.name.to_string();
             let known = before.remove(&name).filter(|(revision, _)| *revision == resource.revision);
             let store = known.map(|(_, store)| store).or_else(|| {
-                LookupStore::connect(&spec_of(resource)?, self.metrics.of(&name), &clients.runtimes)
+                LookupStore::connect(&spec_of(resource)?, self.metrics.get(&name), &clients.runtimes)
                     .map(Arc::new)
             });
             clients.stores.extend(store.map(|store| (name, (resource.revision, store))));

@@ -95,7 +95,7 @@ impl Quality {
             }
             _ => {}
         }
-        let schema = RequestSchema::of(state, model, None);
+        let schema = RequestSchema::from_state(state, model, None);
         let signatures = || model.versions.values().map(|version| &version.signature);
         let inputs = signatures().flat_map(|signature| &signature.inputs).map(|input| input.name.as_str());
         let fields = unique(schema.fields.iter().map(|field| field.name.as_str()).chain(inputs));

@@ -83,7 +83,7 @@ impl Quality {
         let outputs = &version.signature.outputs;
         let name = metric.name();
         let label = &version.label;
-        let meaning = Meaning::of(self, outputs, version.classes.as_deref().unwrap_or_default());
+        let meaning = Meaning::new(self, outputs, version.classes.as_deref().unwrap_or_default());
         let (task, kind) = match self.task {
             Some(QualityTask::Regression) => (Task::Regression, "predicts numbers"),
             // Otherwise only the labels show the task.

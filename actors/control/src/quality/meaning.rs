@@ -22,7 +22,7 @@ pub struct Meaning {
 }
 
 impl Meaning {
-    pub fn of(quality: &Quality, outputs: &[TensorSpec], known: &[OutputClasses]) -> Self {
+    pub fn new(quality: &Quality, outputs: &[TensorSpec], known: &[OutputClasses]) -> Self {
         let is_regression = quality.task == Some(QualityTask::Regression);
         let positive = quality.positive.as_ref().map(ClassLabel::text);
         let purpose = if is_regression {
@@ -160,7 +160,7 @@ mod tests {
                 optional: false,
             };
             let outputs = Vec::from_iter(outputs.split(' ').map(spec));
-            let meaning = Meaning::of(&serde_json::from_value(settings).unwrap(), &outputs, &known);
+            let meaning = Meaning::new(&serde_json::from_value(settings).unwrap(), &outputs, &known);
             assert_eq!(meaning.describe(), expected);
         }
     }

@@ -80,7 +80,7 @@ impl KnownVersion {
 /// Tells the query about the versions. A score that is named by its class becomes an output and a class, because
 /// versions may have that in different columns.
 fn add_versions(query: &mut QualityQuery, quality: &Quality, versions: &[KnownVersion]) {
-    let meanings = versions.iter().map(|version| Meaning::of(quality, &version.outputs, &version.classes));
+    let meanings = versions.iter().map(|version| Meaning::new(quality, &version.outputs, &version.classes));
     query.version_scores = meanings.filter_map(|meaning| meaning.score().map(str::to_owned)).collect();
     query.version_classes =
         versions.iter().map(|version| (version.label.clone(), version.score_classes())).collect();
@@ -110,7 +110,7 @@ impl Quality {
     /// The settings of a model whose quality can be measured.
     pub fn to_measure(state: &State, model: &str) -> Result<Self, QualityError> {
         let quality =
-            Self::of_model(state, model).ok_or_else(|| QualityError::NotDeclared(model.to_owned()))?;
+            Self::from_model(state, model).ok_or_else(|| QualityError::NotDeclared(model.to_owned()))?;
         quality.check_logging(state, model).map_err(QualityError::NotLogged)?;
         Ok(quality)
     }

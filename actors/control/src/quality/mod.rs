@@ -254,13 +254,13 @@ impl<'de> Visitor<'de> for LabelsVisitor {
 
 impl Quality {
     /// Returns `None` if the model has no `quality`, or if a newer binary has written it.
-    pub fn of_model(state: &State, model: &str) -> Option<Self> {
+    pub fn from_model(state: &State, model: &str) -> Option<Self> {
         document_of(state, model)
     }
 
     /// Set if the model's rankings are measured. With a `task`, its returned rows are measured one by one.
     pub fn ranking(&self, state: &State, model: &str) -> Option<Ranking> {
-        if self.task.is_none() { Ranking::of_model(state, model) } else { None }
+        if self.task.is_none() { Ranking::from_model(state, model) } else { None }
     }
 
     fn table(&self) -> Option<&LabelSource> {
@@ -425,7 +425,7 @@ mod tests {
         let metadata = json!({ "name": "churn" });
         let document =
             json!({ "apiVersion": "starling/v1", "kind": "Quality", "metadata": metadata, "spec": spec });
-        let read = Document::read(document, &[KindInfo::of::<Quality>()]);
+        let read = Document::read(document, &[KindInfo::new::<Quality>()]);
         read.map(|document| document.summary).map_err(|error| error.to_string())
     }
 

@@ -498,7 +498,7 @@ impl RemoteService for ServiceClient {
 }
 
 fn address_of(endpoint: &Endpoint) -> Result<ModelAddress, String> {
-    ModelAddress::of(&endpoint.url).map_err(|problem| format!("its `url` {problem}"))
+    ModelAddress::new(&endpoint.url).map_err(|problem| format!("its `url` {problem}"))
 }
 
 fn grpc((url, body): (Url, Bytes)) -> Request {

@@ -74,7 +74,7 @@ pub(super) fn of_failure(failure: &ErrorKind, format: Format, parts: &CallerPart
         404 | 405 => unclear(with_reply(RunError::Failed(reason()))),
         400 if has_raised => Outcome::Decided(RunError::Failed(reason())),
         status @ 400..500 => {
-            let status = DeclinedStatus::of(status.into()).unwrap_or(DeclinedStatus::BadRequest);
+            let status = DeclinedStatus::new(status.into()).unwrap_or(DeclinedStatus::BadRequest);
             let words =
                 if rejection.body.contains(STACK_TRACE) { &rejection.message } else { &rejection.body };
             Outcome::Decided(with_reply(declined(status, words.clone())))

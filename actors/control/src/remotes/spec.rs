@@ -141,7 +141,7 @@ impl Kind for Remote {
         self.url.check("spec.url", &["http", "https"])?;
         if let Address::Plain(url) = &self.url
             && self.format.has_tensors()
-            && let Some(Err(problem)) = url.parse().ok().map(|url| ModelAddress::of(&url))
+            && let Some(Err(problem)) = url.parse().ok().map(|url| ModelAddress::new(&url))
         {
             return wrong("url", problem);
         }

@@ -49,7 +49,7 @@ struct JsonTensors {
 }
 
 impl ModelAddress {
-    pub(super) fn of(url: &Url) -> Result<Self, String> {
+    pub(super) fn new(url: &Url) -> Result<Self, String> {
         let wrong = "must end with /v2/models/NAME/versions/VERSION, or with /v2/models/NAME";
         let (base, rest) = url.path().rsplit_once("/v2/models/").ok_or(wrong)?;
         let (name, version, path) = match Vec::from_iter(rest.trim_end_matches('/').split('/'))[..] {
@@ -121,7 +121,7 @@ impl ModelAddress {
             message_tensors::push_input(&mut request, &spec.name, spec.data_type, spec.shape, raw);
         }
         for input in &mut request.inputs {
-            input.parameters = parts.of_input(&input.name).cloned().unwrap_or_default();
+            input.parameters = parts.for_input(&input.name).cloned().unwrap_or_default();
         }
         self.grpc("ModelInfer", &request)
     }
@@ -188,7 +188,7 @@ pub(super) fn json_body(
         let RemoteInput { spec: TensorSpec { name, data_type, shape, .. }, raw, .. } = &inputs[place];
         body.push_str(r#"{"name":"#);
         push_quoted(name, body);
-        parts.of_input(name).into_iter().for_each(|own| push_parameters("parameters", own, body));
+        parts.for_input(name).into_iter().for_each(|own| push_parameters("parameters", own, body));
         let _ = write!(body, r#","datatype":"{}","shape":{shape:?},"data":"#, data_type.name());
         let is_special = |element: &[u8]| {
             starling_tensors::elements::number(*data_type, element).is_some_and(|number| !number.is_finite())
@@ -235,7 +235,10 @@ pub(super) fn json_outputs(answer: &[u8]) -> Result<Vec<(String, OutputColumn)>,
 pub(super) fn grpc_outputs(answer: &Bytes) -> Result<Vec<(String, OutputColumn)>, String> {
     let response: ModelInferResponse = message_in(answer)?;
     let output = |(name, tensor): (&str, message_tensors::MessageTensor<'_>)| {
-        Some((name.to_owned(), OutputColumn::of_raw(tensor.data_type()?, tensor.shape.to_vec(), tensor.raw?)))
+        Some((
+            name.to_owned(),
+            OutputColumn::from_raw(tensor.data_type()?, tensor.shape.to_vec(), tensor.raw?),
+        ))
     };
     message_tensors::outputs(&response).into_iter().map(output).collect::<Option<_>>().ok_or_else(unfit)
 }
@@ -317,7 +320,7 @@ mod tests {
     #[test]
     fn an_address_names_a_model_with_or_without_its_call() {
         let infer = |path: &str| {
-            let address = ModelAddress::of(&format!("http://triton{path}").parse().unwrap()).ok()?;
+            let address = ModelAddress::new(&format!("http://triton{path}").parse().unwrap()).ok()?;
             Some((address.infer_url().path().to_owned(), address.version))
         };
         assert_eq!(

@@ -62,7 +62,7 @@ pub fn input_from_wire(tensor: &RemoteTensor) -> Option<RemoteInput> {
 pub fn output_from_wire(tensor: RemoteTensor) -> Option<(String, OutputColumn)> {
     let data_type = DataType::from_name(&tensor.datatype)?;
     let fits = elements::count(data_type, &tensor.raw)? == element_count(&tensor.shape)?;
-    fits.then(|| (tensor.name, OutputColumn::of_raw(data_type, tensor.shape, tensor.raw)))
+    fits.then(|| (tensor.name, OutputColumn::from_raw(data_type, tensor.shape, tensor.raw)))
 }
 
 /// The caller has sent all rows, so it may read the service's words. A failure of the rows is their fault, so that a

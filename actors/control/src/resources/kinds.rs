@@ -78,7 +78,7 @@ pub struct KindInfo {
 }
 
 impl KindInfo {
-    pub(crate) const fn of<K: Kind>() -> Self {
+    pub(crate) const fn new<K: Kind>() -> Self {
         let name = K::NAME;
         let plural = K::PLURAL;
         let has_finalizer = K::HAS_FINALIZER;
@@ -110,7 +110,7 @@ pub fn all_of<K: Kind>(state: &State) -> impl Iterator<Item = &Arc<Resource>> {
 /// Like [`all_of`], for a module that must not depend on the type of the kind.
 pub fn all_named<'a>(state: &'a State, kind: &str) -> impl Iterator<Item = &'a Arc<Resource>> + use<'a> {
     let kind: Option<KindName> = kind.parse().ok();
-    kind.into_iter().flat_map(|kind| state.resources.of_kind(&kind))
+    kind.into_iter().flat_map(|kind| state.resources.for_kind(&kind))
 }
 
 fn read<K: Kind>(document: Value) -> Result<Checked, FieldError> {

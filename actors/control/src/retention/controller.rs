@@ -83,13 +83,13 @@ impl Controller for RetentionController {
         }
         let began = Instant::now();
         let mut statuses = Vec::new();
-        let mut known = (Arc::clone(state), Uses::of(state));
+        let mut known = (Arc::clone(state), Uses::from_state(state));
         for key in Vec::from_iter(all_of::<VersionRetention>(state).map(|resource| &resource.key)) {
             while let Some(view) = self.complete_view() {
                 // Each deletion is decided on the newest state.
                 let state = self.consensus.applied().state;
                 if !state.resources.is_same(&known.0.resources) {
-                    known = (Arc::clone(&state), Uses::of(&state));
+                    known = (Arc::clone(&state), Uses::from_state(&state));
                 }
                 let Some(resource) = state.resources.get(key) else { break };
                 match next(&state, resource, &known.1, &view) {

@@ -49,7 +49,7 @@ impl fmt::Display for Need {
 pub(super) struct Uses(BTreeMap<String, Vec<(VersionRef, Need)>>);
 
 impl Uses {
-    pub(super) fn of(state: &State) -> Self {
+    pub(super) fn from_state(state: &State) -> Self {
         let mut uses = Self::default();
         for resource in all_of::<Job>(state) {
             let Some(job) = spec_of::<Job>(resource) else { continue };
@@ -94,7 +94,7 @@ pub(super) fn old_versions<'a>(
     is_loaded: impl Fn(Ordinal) -> bool + 'a,
 ) -> impl Iterator<Item = (&'a Arc<Version>, Option<Need>)> {
     let route = state.routes.get(model.name.as_str());
-    let of_model = state.rollouts.of_model(model.name.as_str()).filter(|rollout| rollout.is_over());
+    let of_model = state.rollouts.for_model(model.name.as_str()).filter(|rollout| rollout.is_over());
     let last_rollout = of_model.max_by_key(|rollout| rollout.started_at);
     let target = state.rollback_target(model).map(|target| target.ordinal);
     let need = move |version: &Version| {
@@ -139,8 +139,8 @@ pub(super) fn old_versions<'a>(
 /// Returns the unused fields that the model would no longer know without this version, and the required fields.
 pub fn fields_lost(state: &State, model: &Model, ordinal: Ordinal) -> (Vec<String>, Vec<String>) {
     let remaining = Model { versions: model.versions.without(&ordinal), ..model.clone() };
-    let before = RequestSchema::of(state, model, None);
-    let after = RequestSchema::of(state, &remaining, None);
+    let before = RequestSchema::from_state(state, model, None);
+    let after = RequestSchema::from_state(state, &remaining, None);
     let lost =
         before.fields.iter().filter(|field| field.is_input() && !field.is_used && !after.knows(&field.name));
     let required = before.fields.iter().filter(|field| field.presence == Presence::Required);

@@ -14,7 +14,7 @@ use crate::jobs::run::{Run, RunStage, run_name, set_detail};
 use crate::resources::{Document, KindInfo};
 use crate::test_states::{TestState, canary};
 
-const KINDS: &[KindInfo] = &[KindInfo::of::<Automation>(), KindInfo::of::<Job>()];
+const KINDS: &[KindInfo] = &[KindInfo::new::<Automation>(), KindInfo::new::<Job>()];
 
 /// Versions v1 to v8, of which v8 has replaced v1 in the route.
 fn eight_versions() -> TestState {
@@ -48,7 +48,7 @@ fn prune_with(cluster: &mut TestState, listed: &[&str], loaded: &[u64]) -> Vec<S
     let rule = VersionRetention { keep: 2, listed: listed.iter().map(ToString::to_string).collect() };
     loop {
         let state = cluster.state.clone();
-        let uses = Uses::of(&cluster.state);
+        let uses = Uses::from_state(&cluster.state);
         let is_loaded = |ordinal: Ordinal| loaded.contains(&ordinal.get());
         let old =
             Vec::from_iter(old_versions(&state, state.models.get("m").unwrap(), &rule, &uses, is_loaded));

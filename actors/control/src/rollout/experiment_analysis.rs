@@ -178,13 +178,13 @@ pub fn mean_interval(experiment: &Experiment, sums: &ArmSums) -> Option<(f64, f6
     let interval = match experiment.metric.kind {
         spec::RewardKind::Conversion => {
             let total = sums.total().ok()?;
-            let repeated = Repetition::of(&[sums], (0.0, 1.0)).ok()?.design_effect;
+            let repeated = Repetition::new(&[sums], (0.0, 1.0)).ok()?.design_effect;
             let count = total.count() as f64;
             let sum = total.sum().clamp(0.0, count);
             BernoulliSequence::DEFAULT.effective_mean(sum / repeated, count / repeated, alpha)
         }
         spec::RewardKind::Bounded { .. } | spec::RewardKind::Unbounded => {
-            let mean = MeanEstimate::of_arm(sums).ok()?;
+            let mean = MeanEstimate::from_arm(sums).ok()?;
             let effect = Effect::new(mean.mean, mean.variance, mean.count).ok()?;
             AsymptoticSequence::DEFAULT.evaluate(&effect, alpha).map(|look| look.interval)
         }

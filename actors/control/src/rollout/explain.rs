@@ -237,7 +237,7 @@ pub fn explain_key(
     }
     decision.enrolment = model.rollout.as_ref().and_then(|rollout| rollout.enrolment_bucket(key));
     if model.rollout.as_ref().is_none_or(|rollout| rollout.enrols(decision.enrolment)) {
-        decision.arm = Some(Bucket::of(&model.arm_salt, key));
+        decision.arm = Some(Bucket::from_key(&model.arm_salt, key));
     }
     finished(model, &decision, steps)
 }

@@ -12,7 +12,7 @@ use super::gate_history::{gates_of_plan, verdict_wire};
 use super::report::{GateNumbers, GateReport, GateVerdict, RolloutReport, VersionReport};
 
 /// `has_decided` says whether the look proposed a step.
-pub(super) fn of(report: &RolloutReport, has_decided: bool, unix_us: u64) -> LastLook {
+pub(super) fn from_report(report: &RolloutReport, has_decided: bool, unix_us: u64) -> LastLook {
     let of_plan = gates_of_plan(&report.rollout.spec);
     let gate = |report: &GateReport| {
         let GateNumbers { value, lower, upper, samples, samples_needed } = report.numbers;
@@ -119,7 +119,7 @@ mod tests {
     fn a_finished_rollout_keeps_its_verdict_when_the_counts_are_lost() {
         let mut world = World::start(canary(vec![max_error_rate(10_000)]));
         world.requests(STABLE, 9_000, 0, Duration::from_millis(1));
-        let earlier = of(&report(&mut world), false, 1);
+        let earlier = from_report(&report(&mut world), false, 1);
         world.requests(CANDIDATE, 1_000, 100, Duration::from_millis(1));
         let deciding = report(&mut world);
         world.step();
@@ -128,7 +128,7 @@ mod tests {
 
         let mut restored = report(&mut world);
         assert_eq!(restored.gates[0].verdict, GateVerdict::Inconclusive);
-        restore(&mut restored, Some(&of(&deciding, true, 2)));
+        restore(&mut restored, Some(&from_report(&deciding, true, 2)));
         assert_eq!((restored.gates[0].verdict, &restored.gates), (GateVerdict::Fail, &deciding.gates));
         assert_eq!((restored.versions[1].requests, restored.versions[1].errors), (1_000, 100));
         for last in [None, Some(&earlier)] {

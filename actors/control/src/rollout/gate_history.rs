@@ -106,7 +106,7 @@ impl GateHistory {
             let point = GatePoint { unix_us, value, lower, upper, ..GatePoint::default() };
             self.extend((report.rollout.started_at.get(), DIFFERENCE, arm.version.get()), vec![point]);
         }
-        self.keep(final_analysis::of(report, has_decided, unix_us));
+        self.keep(final_analysis::from_report(report, has_decided, unix_us));
     }
 
     /// Keeps a look unless a newer one of its rollout is known. The oldest look makes room for it.
@@ -171,7 +171,7 @@ impl GateHistory {
     }
 
     /// The history of a rollout, by gate and version.
-    pub(super) fn of(&self, rollout: &Rollout) -> Vec<GateSeries> {
+    pub(super) fn get(&self, rollout: &Rollout) -> Vec<GateSeries> {
         let of_plan = gates_of_plan(&rollout.spec);
         let run = rollout.started_at.get();
         let of_run = self.points.iter().filter(|((started_at, ..), _)| *started_at == run);
@@ -287,7 +287,7 @@ mod tests {
         let looked = PlannedRollout { rollout: rollout.clone(), measures, plan };
         history.add(&looked, 7 * SECOND);
         history.add(&looked, 8 * SECOND);
-        let gates = history.of(&rollout);
+        let gates = history.get(&rollout);
         assert_eq!(gates.len(), 2);
         assert_eq!(
             (&gates[0].asked, gates[0].version),

@@ -86,8 +86,8 @@ impl GateHistoryStore {
     }
 
     /// Returns the points that this node has of a rollout, by gate and version.
-    pub fn of(&self, rollout: &Rollout) -> Vec<GateSeries> {
-        self.history.lock().of(rollout)
+    pub fn get(&self, rollout: &Rollout) -> Vec<GateSeries> {
+        self.history.lock().get(rollout)
     }
 
     /// The points that another node asks for.

@@ -70,7 +70,7 @@ impl Lookback {
             let every = window.as_micros() / MARKS_PER_WINDOW;
             let is_due = marks.back().is_none_or(|newest| micros_between(newest.at, now) >= every);
             if is_due && is_complete {
-                let counts = counts.get_or_insert_with(|| Arc::new(Counts::of(measures)));
+                let counts = counts.get_or_insert_with(|| Arc::new(Counts::new(measures)));
                 marks.push_back(Mark { at: now, counts: Arc::clone(counts) });
             }
             // One mark that is old enough is needed, and no earlier ones.
@@ -105,7 +105,7 @@ impl Lookback {
 }
 
 impl Counts {
-    fn of(measures: &Measures) -> Self {
+    fn new(measures: &Measures) -> Self {
         Self { requests: measures.requests.clone(), copies: measures.copies.clone() }
     }
 

@@ -49,7 +49,7 @@ pub(super) fn are_all_ones(rewards: &Moments) -> bool {
 
 impl Measures {
     /// Collects the numbers of a rollout. `now` is log time.
-    pub fn of(rollout: &Rollout, model_id: u64, traffic: &Traffic, now: LogTime) -> Self {
+    pub fn new(rollout: &Rollout, model_id: u64, traffic: &Traffic, now: LogTime) -> Self {
         let mut measures = Self::default();
         let (first, last) = stage_epochs(rollout);
         for ordinal in rollout.versions() {

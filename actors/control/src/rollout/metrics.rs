@@ -170,7 +170,7 @@ impl RolloutMetrics {
         // With time, more decisions without a reward count.
         let counts_missing = rollout.spec.reward().is_some_and(|reward| reward.missing.is_some());
         let has_changed = counts_missing || !newest.ptr_eq(&shown.rewards_of);
-        let measures = has_changed.then(|| Measures::of(rollout, model.id, traffic, state.cluster.log_time));
+        let measures = has_changed.then(|| Measures::new(rollout, model.id, traffic, state.cluster.log_time));
         shown.rewards_of = newest;
         let weights = weights_in_force(rollout);
         let began = rollout.started_at.get();

@@ -180,7 +180,7 @@ fn difference<'a>(
     let has_candidate = found.candidate.as_ref().is_some_and(|it| it.value.is_some());
     let numbers = found.difference.as_ref().and_then(|it| Some([it.value?, it.low?, it.high?]));
     match (numbers, &found.baseline) {
-        (Some(numbers), _) => (Difference::Known(PairedAdvantage::of(metric, numbers, labels)), None),
+        (Some(numbers), _) => (Difference::Known(PairedAdvantage::new(metric, numbers, labels)), None),
         (None, Some(stable)) if stable.value.is_some() && has_candidate => {
             (Difference::Unknown, found.difference.as_ref().map(|it| it.unknown.as_str()))
         }

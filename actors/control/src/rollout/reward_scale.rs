@@ -89,7 +89,7 @@ mod tests {
         Reward { kind, higher_is_better, labels: Vec::new(), missing: None }
     }
 
-    fn of(values: &[f64]) -> ArmRewards {
+    fn rewards_of(values: &[f64]) -> ArmRewards {
         let mut moments = Moments::default();
         for value in values {
             moments.observe(Fixed::from_f64(*value).unwrap()).unwrap();
@@ -101,12 +101,13 @@ mod tests {
 
     #[test]
     fn rewards_of_which_less_is_better_are_turned_exactly() {
-        let conversions = oriented(&reward(RewardKind::Conversion, false), &of(&[1.0, 0.0, 0.0])).unwrap();
-        assert_eq!(conversions, of(&[0.0, 1.0, 1.0]));
-        let amounts = oriented(&reward(RewardKind::Unbounded, false), &of(&[2.5, -1.0])).unwrap();
-        assert_eq!(amounts, of(&[-2.5, 1.0]));
-        let kept = oriented(&reward(RewardKind::Unbounded, true), &of(&[2.5, -1.0])).unwrap();
-        assert_eq!(kept, of(&[2.5, -1.0]));
+        let conversions =
+            oriented(&reward(RewardKind::Conversion, false), &rewards_of(&[1.0, 0.0, 0.0])).unwrap();
+        assert_eq!(conversions, rewards_of(&[0.0, 1.0, 1.0]));
+        let amounts = oriented(&reward(RewardKind::Unbounded, false), &rewards_of(&[2.5, -1.0])).unwrap();
+        assert_eq!(amounts, rewards_of(&[-2.5, 1.0]));
+        let kept = oriented(&reward(RewardKind::Unbounded, true), &rewards_of(&[2.5, -1.0])).unwrap();
+        assert_eq!(kept, rewards_of(&[2.5, -1.0]));
     }
 
     #[test]

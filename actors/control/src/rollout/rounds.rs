@@ -62,7 +62,7 @@ impl RoundInput<'_> {
     pub fn evaluate(&self, rollout: &Arc<Rollout>, memory: &PlanMemory) -> Option<PlannedRollout> {
         let model = self.state.models.get(rollout.spec.model.as_str())?;
         let quality = self.quality.get(&rollout.started_at).cloned().unwrap_or_default();
-        let measures = Measures { quality, ..Measures::of(rollout, model.id, self.traffic, self.now) };
+        let measures = Measures { quality, ..Measures::new(rollout, model.id, self.traffic, self.now) };
         let gone = (self.gone)(rollout, model);
         let behind_fence =
             pending_conditions(self.state.routes.get(model.name.as_str()).map(|route| &**route));

@@ -230,7 +230,7 @@ impl World {
         let now = LogTime::from_micros(self.now_micros);
         Measures {
             quality: self.quality.clone(),
-            ..Measures::of(&self.rollout(), self.model_id(), &self.traffic, now)
+            ..Measures::new(&self.rollout(), self.model_id(), &self.traffic, now)
         }
     }
 

@@ -24,7 +24,7 @@ impl<'a> Advisor<'a> {
             state.members.get(NodeId::new(report.node_id)).is_some_and(|member| member.draining)
         };
         let nodes = u32::try_from(reports.iter().filter(|report| !is_drained(report)).count()).ok()?;
-        let usage = ClusterUsage::of(state, reports);
+        let usage = ClusterUsage::from_state(state, reports);
         let members = reports.iter().filter_map(|report| state.members.get(NodeId::new(report.node_id)));
         let gpu_nodes =
             u32::try_from(members.filter(|member| !member.draining && has_gpu(member)).count()).ok()?;

@@ -72,7 +72,7 @@ pub(super) fn nodes_for(work: f64, utilization: f64) -> u32 {
 
 impl<'a> ClusterUsage<'a> {
     /// Ignores reports without a load.
-    pub(super) fn of(state: &State, reports: &[&'a NodeReport]) -> Self {
+    pub(super) fn from_state(state: &State, reports: &[&'a NodeReport]) -> Self {
         let loads = || reports.iter().copied().filter_map(|report| Some((report, report.load.as_ref()?)));
         let longest_ms = loads().map(|(_, load)| load.over_ms).max().unwrap_or_default();
         let window_ms = (longest_ms.max(MEASURED_MS_MIN) as f64).min(LOAD_WINDOW.as_secs_f64() * 1e3);
@@ -203,7 +203,10 @@ pub(super) mod tests {
     }
 
     fn wanted(state: &State, reports: &[NodeReport]) -> u32 {
-        nodes_for(ClusterUsage::of(state, &Vec::from_iter(reports)).demand().serving, TARGET_UTILIZATION)
+        nodes_for(
+            ClusterUsage::from_state(state, &Vec::from_iter(reports)).demand().serving,
+            TARGET_UTILIZATION,
+        )
     }
 
     #[test]
@@ -230,7 +233,7 @@ pub(super) mod tests {
             let (state, id) = state_with(replicas);
             let reports = vec![report(id, 0.05, 1.0, 100, 300); 3];
             assert_eq!(wanted(&state, &reports), expected, "{replicas} replicas");
-            assert_eq!(ClusterUsage::of(&state, &Vec::from_iter(&reports)).replicas_needed(id), 18);
+            assert_eq!(ClusterUsage::from_state(&state, &Vec::from_iter(&reports)).replicas_needed(id), 18);
         }
     }
 

@@ -119,7 +119,7 @@ impl Scenario {
             let reporting = nodes.iter().filter(|node| node.len() > 1 && tick != election);
             let reports: Vec<NodeReport> = reporting.map(|node| self.report(model_id, node)).collect();
             let seen = Observation {
-                demand: ClusterUsage::of(&state, &Vec::from_iter(&reports)).demand(),
+                demand: ClusterUsage::from_state(&state, &Vec::from_iter(&reports)).demand(),
                 is_complete: reports.len() == nodes.len(),
                 nodes: nodes.len() as u32,
                 fixed_nodes: VOTERS as u32,

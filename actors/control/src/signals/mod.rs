@@ -391,7 +391,7 @@ impl Signal {
     }
 
     /// Value in a node's report about its machine. `None` if it is not known there.
-    pub(crate) fn of_machine(self, machine: &Machine) -> Option<f64> {
+    pub(crate) fn for_machine(self, machine: &Machine) -> Option<f64> {
         match self {
             Self::Cpu => machine.cpu,
             Self::Memory => machine.memory,
@@ -580,8 +580,8 @@ mod tests {
     fn open_files_are_a_part_of_the_limit_that_a_node_reports() {
         let machine = Machine { open_files: Some(0.9), ..Machine::default() };
         let signal: Signal = serde_json::from_value("openFiles".into()).unwrap();
-        assert_eq!(signal.of_machine(&machine), Some(0.9));
-        assert_eq!(signal.of_machine(&Machine::default()), None);
+        assert_eq!(signal.for_machine(&machine), Some(0.9));
+        assert_eq!(signal.for_machine(&Machine::default()), None);
         assert_eq!((signal.unit().show(0.9), signal.per()), ("90%".to_owned(), &[Per::Node][..]));
     }
 

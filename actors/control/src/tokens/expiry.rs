@@ -80,7 +80,7 @@ mod tests {
             let spec = json!({ "role": "viewer", "sha256": "0".repeat(64), "expires": expires });
             let document = json!({ "apiVersion": "starling/v1", "kind": "Token", "metadata": { "name": name }, "spec": spec });
             let Document { key, text, needs, .. } =
-                Document::read(document, &[KindInfo::of::<Token>()]).unwrap();
+                Document::read(document, &[KindInfo::new::<Token>()]).unwrap();
             let put = ResourceCommand::Put { key, document: text, needs, expected: Expected::Anything };
             cluster.apply(Command::Resource(put));
         }

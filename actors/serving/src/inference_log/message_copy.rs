@@ -77,28 +77,28 @@ struct Row {
 }
 
 impl MessageCopy {
-    pub fn of_request(request: &ModelInferRequest) -> Self {
+    pub fn from_request(request: &ModelInferRequest) -> Self {
         let tensors = request.inputs.iter();
         let tensors =
             tensors.map(|it| (&*it.name, &*it.datatype, &*it.shape, &it.parameters, it.contents.as_ref()));
-        Self::of(request.id.clone(), &request.parameters, tensors, &request.raw_input_contents)
+        Self::new(request.id.clone(), &request.parameters, tensors, &request.raw_input_contents)
     }
 
-    pub fn of_response(response: &ModelInferResponse) -> Self {
+    pub fn from_response(response: &ModelInferResponse) -> Self {
         let tensors = response.outputs.iter();
         let tensors =
             tensors.map(|it| (&*it.name, &*it.datatype, &*it.shape, &it.parameters, it.contents.as_ref()));
-        Self::of(String::new(), &response.parameters, tensors, &response.raw_output_contents)
+        Self::new(String::new(), &response.parameters, tensors, &response.raw_output_contents)
     }
 
-    fn of<'a>(
+    fn new<'a>(
         id: String,
         parameters: &Parameters,
         tensors: impl ExactSizeIterator<Item = TensorRef<'a>> + Clone,
         raw: &[Bytes],
     ) -> Self {
         let raw_bytes = raw.iter().map(Bytes::len).sum();
-        let (tensors, other_bytes) = match Row::of(&tensors, raw, raw_bytes) {
+        let (tensors, other_bytes) = match Row::new(&tensors, raw, raw_bytes) {
             Some(row) => {
                 let bytes = row.parameters.iter().map(|(_, of_tensor)| parameter_bytes(of_tensor)).sum();
                 (Tensors::Row(row), bytes)
@@ -192,7 +192,7 @@ fn parameter_bytes(parameters: &Parameters) -> usize {
 
 impl Row {
     /// `None` unless the tensors are one small row with raw contents.
-    fn of<'a>(
+    fn new<'a>(
         tensors: &(impl ExactSizeIterator<Item = TensorRef<'a>> + Clone),
         raw: &[Bytes],
         raw_bytes: usize,

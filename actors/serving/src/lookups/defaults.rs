@@ -44,7 +44,7 @@ impl UsedDefaults {
     }
 
     /// The defaults that a request with only this row would have used.
-    pub(super) fn of_row(&self, row: usize) -> Self {
+    pub(super) fn for_row(&self, row: usize) -> Self {
         let inputs = self.inputs.iter().filter(|(_, rows)| rows.binary_search(&row).is_ok());
         Self { inputs: inputs.map(|(input, _)| (input.clone(), vec![0])).collect(), rows: BTreeSet::new() }
     }

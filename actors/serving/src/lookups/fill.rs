@@ -261,7 +261,7 @@ impl<'a> Filling<'a> {
                     lookup.name
                 )))
             } else {
-                ids::of(request, &fields)
+                ids::from_request(request, &fields)
                     .map_err(|why| InferError::InvalidArgument(format!("lookup '{}': {why}", lookup.name)))
             };
             match ids {

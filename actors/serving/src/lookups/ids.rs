@@ -27,7 +27,10 @@ pub(super) enum Form {
 }
 
 /// Returns the id of each row. An error describes the caller's mistake, and contains no value.
-pub(super) fn of(request: &ModelInferRequest, fields: &[(&String, Form)]) -> Result<Vec<EntityId>, String> {
+pub(super) fn from_request(
+    request: &ModelInferRequest,
+    fields: &[(&String, Form)],
+) -> Result<Vec<EntityId>, String> {
     let mut ids: Vec<EntityId> = Vec::new();
     for (place, (field, form)) in fields.iter().enumerate() {
         let mut values = values(request, field, *form)?;
@@ -84,7 +87,7 @@ fn values(request: &ModelInferRequest, field: &str, form: Form) -> Result<Vec<St
             input.parameters.get(MISSING_PARAMETER).and_then(missing_positions).unwrap_or_default(),
         ),
     };
-    let elements = Elements::of(data_type, raw);
+    let elements = Elements::new(data_type, raw);
     let write = |element: &[u8]| match form {
         Form::Id => text(data_type, element),
         // A large whole number may be an id that has lost digits.

@@ -23,7 +23,7 @@ pub(super) fn with_gaps(request: &ModelInferRequest, name: &str, declared: DataT
     let (sent, raw) = tensor.data_type().zip(tensor.raw)?;
     let (raw, missing) = if declared.is_float() {
         let is_nan = |element: &[u8]| float(sent, element).is_some_and(f64::is_nan);
-        let elements = Elements::of(sent, &raw);
+        let elements = Elements::new(sent, &raw);
         let missing: Vec<usize> =
             elements.iter().enumerate().filter(|(_, it)| is_nan(it)).map(|(at, _)| at).collect();
         let is_ready = sent == declared || missing.is_empty();

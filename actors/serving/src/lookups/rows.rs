@@ -28,8 +28,8 @@ struct RowDefaults {
 }
 
 impl RowDefaults {
-    fn of(filled: &FilledRequest, row: usize) -> Self {
-        Self { own: filled.own_defaults.of_row(row), of_all: filled.defaults.of_row(row) }
+    fn new(filled: &FilledRequest, row: usize) -> Self {
+        Self { own: filled.own_defaults.for_row(row), of_all: filled.defaults.for_row(row) }
     }
 }
 
@@ -74,7 +74,7 @@ impl FeatureStores {
             let Some(all) = AlikeRows::all(whole, rows) else { return Vec::new() };
             tally.count();
             return vec![AlikeRows {
-                defaults: (0..rows).map(|row| RowDefaults::of(&filled, row)).collect(),
+                defaults: (0..rows).map(|row| RowDefaults::new(&filled, row)).collect(),
                 ..all
             }];
         }
@@ -89,7 +89,7 @@ impl FeatureStores {
         let fill = |(own, request)| {
             let (filled, tally) = Fetched::add(Option::as_ref(own)?, request);
             let filled = filled.ok().filter(|filled| filled.candidate_error.is_none())?;
-            Some((RowDefaults::of(&filled, 0), tally))
+            Some((RowDefaults::new(&filled, 0), tally))
         };
         let mut filled = Vec::from_iter(by_row.iter().zip(&mut requests).map(fill));
         let alike = alike_rows(&requests, (0..rows).filter(|row| filled[*row].is_some()));

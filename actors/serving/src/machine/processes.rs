@@ -59,7 +59,7 @@ impl ProcessTree {
         self.unrelated.retain(|id| listed.contains(id));
         let candidates = listed.into_iter().filter(|id| *id != this && !self.unrelated.contains(id));
         let candidates = candidates.filter_map(|id| Some((id, Process::read(id)?))).collect();
-        let reading = Reading::of(this, own, &candidates, &mut self.unrelated);
+        let reading = Reading::new(this, own, &candidates, &mut self.unrelated);
         let time = self.last.as_ref().map(|last| reading.since(last));
         self.last = Some(reading);
         time.unwrap_or_default()
@@ -68,7 +68,12 @@ impl ProcessTree {
 
 impl Reading {
     /// Adds up the descendants of `this` among the `candidates`, and adds the other candidates to `unrelated`.
-    fn of(this: u32, own: Process, candidates: &HashMap<u32, Process>, unrelated: &mut HashSet<u32>) -> Self {
+    fn new(
+        this: u32,
+        own: Process,
+        candidates: &HashMap<u32, Process>,
+        unrelated: &mut HashSet<u32>,
+    ) -> Self {
         let mut reading = Self { own: own.ticks, total: own.ticks + own.reaped_ticks, ..Self::default() };
         let with_id = |id: u32| Some((id, candidates.get(&id)?));
         for (id, process) in candidates {
@@ -149,7 +154,7 @@ mod tests {
     }
 
     fn reading(own: Process, others: &[(u32, Process)]) -> Reading {
-        Reading::of(NODE, own, &others.iter().copied().collect(), &mut HashSet::new())
+        Reading::new(NODE, own, &others.iter().copied().collect(), &mut HashSet::new())
     }
 
     #[test]

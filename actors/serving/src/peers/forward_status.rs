@@ -105,7 +105,7 @@ pub fn from_refusal(refusal: ForwardRefusal) -> InferError {
     };
     let error = match Code::from_i32(code) {
         Code::InvalidArgument => of_run(
-            DeclinedStatus::of(declined_status.into()).map_or(RunFault::WrongInput, RunFault::Declined),
+            DeclinedStatus::new(declined_status.into()).map_or(RunFault::WrongInput, RunFault::Declined),
             text,
         ),
         Code::FailedPrecondition => of_run(RunFault::Refused, text),

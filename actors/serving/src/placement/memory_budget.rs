@@ -49,7 +49,7 @@ impl MemoryUse {
         self.total = self.total - before.unwrap_or(0) + bytes;
     }
 
-    pub(super) fn of(&self, id: VersionId) -> u64 {
+    pub(super) fn get(&self, id: VersionId) -> u64 {
         self.by_version.get(&id).copied().unwrap_or(0)
     }
 

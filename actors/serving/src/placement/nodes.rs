@@ -29,7 +29,7 @@ pub struct PlacementNodes {
 
 impl PlacementNodes {
     /// The nodes on which a version is placed.
-    pub(super) fn of(&self, model: &Model, ordinal: Ordinal) -> Vec<NodeId> {
+    pub(super) fn get(&self, model: &Model, ordinal: Ordinal) -> Vec<NodeId> {
         self.assignments.nodes(model, ordinal, &self.candidates)
     }
 }

@@ -117,7 +117,7 @@ struct Ticket {
 }
 
 impl Ticket {
-    fn of(order: &LoadOrder, number: u64) -> Self {
+    fn new(order: &LoadOrder, number: u64) -> Self {
         Self {
             is_unrequested: order.urgency != Urgency::Requested,
             is_without_traffic: !matches!(order.turn.rank, Rank::Fixed | Rank::Idle),
@@ -414,7 +414,7 @@ impl PlacementFollower {
             work.tickets_given += 1;
             work.tickets_given
         };
-        let ticket = Ticket::of(&order, number);
+        let ticket = Ticket::new(&order, number);
         entry.phase = Phase::Queued(ticket);
         entry.turn = order.turn;
         work.queue.insert(ticket, order);

@@ -194,7 +194,7 @@ fn plan_wanted(
         if has_fallen_back && has_sound_peer(input, id) {
             plan.withdraw.insert(id);
         }
-        let placed = input.nodes.of(model, ordinal);
+        let placed = input.nodes.get(model, ordinal);
         if !placed.contains(&input.this_node) && !is_stranded(input, &placed, id) {
             let has_moved = placed.iter().any(|node| input.view.has(*node, id));
             if matches!(phase, Some(LocalPhase::Loaded { .. })) && (!has_moved || input.nodes.is_stopping) {

@@ -52,7 +52,7 @@ mod tests {
             upload.keep(None).await.unwrap().0
         };
         let mut tar = Vec::new();
-        Contents::of(model_file("external/model").parent().unwrap(), &[]).unwrap().write(&mut tar).unwrap();
+        Contents::new(model_file("external/model").parent().unwrap(), &[]).unwrap().write(&mut tar).unwrap();
         let digest = keep(tar).await;
         let settled = || settle(&artifacts, digest, artifacts.path(digest).unwrap()).unwrap();
         let place = settled();

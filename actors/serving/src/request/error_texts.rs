@@ -153,7 +153,7 @@ impl ErrorTexts {
     }
 
     /// The texts of all versions of a model, in no particular order.
-    pub(crate) fn of_model(&self, model_id: u64) -> Vec<(Ordinal, ErrorText)> {
+    pub(crate) fn for_model(&self, model_id: u64) -> Vec<(Ordinal, ErrorText)> {
         let by_version = self.by_version.lock();
         let of_model = by_version.iter().filter(|(version, _)| version.model_id == model_id);
         of_model
@@ -196,7 +196,7 @@ mod tests {
         texts.note_at(20, version(1), "", &refused("idx=12 must be within [-7,6]"));
         texts.note_at(30, version(2), "", &refused("of another model"));
         assert_eq!(
-            texts.of_model(1),
+            texts.for_model(1),
             [(
                 Ordinal::new(2),
                 ErrorText {
@@ -229,19 +229,19 @@ mod tests {
         for number in 1..=TEXTS_MAX as u64 + 2 {
             texts.note_at(number, version(1), "", &refused(&name(number)));
         }
-        let kept = texts.of_model(1);
+        let kept = texts.for_model(1);
         assert_eq!(kept.len(), TEXTS_MAX);
         assert_eq!(kept.iter().map(|(_, text)| text.first_unix_micros).min(), Some(3));
         texts.note_at(100, version(1), "", &refused(&name(1_000)));
         assert!(
             texts
-                .of_model(1)
+                .for_model(1)
                 .iter()
                 .any(|(_, text)| text.text.to_string() == name(TEXT_BYTES_MAX as u64 / 2))
         );
         for model_id in 2..VERSIONS_MAX as u64 + 2 {
             texts.note_at(100 + model_id, version(model_id), "", &refused("no"));
         }
-        assert_eq!((texts.of_model(1).len(), texts.of_model(2).len()), (0, 1));
+        assert_eq!((texts.for_model(1).len(), texts.for_model(2).len()), (0, 1));
     }
 }

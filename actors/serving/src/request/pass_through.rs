@@ -33,7 +33,7 @@ struct PassThroughTensor {
 impl PassThroughTensors {
     /// Checks and copies the fields. If the request lists one among the outputs that it wants, removes it there,
     /// because the version has only `outputs`.
-    pub(crate) fn of(
+    pub(crate) fn new(
         schema: &RequestSchema,
         outputs: &[TensorSpec],
         request: &mut ModelInferRequest,

@@ -117,8 +117,8 @@ impl InferenceInner {
     ) -> Result<(), InferError> {
         let schema = &routed.model.schema;
         let outputs = &routed.version.version.signature.outputs;
-        prepared.candidates = Candidates::of(schema, context, &routed.version, request)?;
-        prepared.pass_through = PassThroughTensors::of(schema, outputs, request)?;
+        prepared.candidates = Candidates::new(schema, context, &routed.version, request)?;
+        prepared.pass_through = PassThroughTensors::new(schema, outputs, request)?;
         prepared.candidates.iter().for_each(|candidates| candidates.convert_ids(schema, request));
         prepared.explanation = self.explaining.begin(request, routed.version.id)?;
         Ok(())
@@ -135,14 +135,14 @@ impl Prepared {
         let schema = &routed.model.schema;
         schema.correct_names(request);
         Candidates::refuse_none(schema, context, request)?;
-        let classification = Classification::of(request)?;
+        let classification = Classification::new(request)?;
         classification.check(&routed.version.version.signature.outputs)?;
         Ok(Self {
             logged_id: request.id[..request.id.floor_char_boundary(LOGGED_ID_BYTES_MAX)].into(),
             sent: if context.as_sent.has_joined_columns {
                 SentFields::All
             } else {
-                SentFields::of(schema, request)
+                SentFields::new(schema, request)
             },
             has_listed_outputs: !request.outputs.is_empty(),
             classification,

@@ -47,7 +47,7 @@ impl Candidates {
     }
 
     /// Gives each candidate the single values of the request. `None` if it is not ranked.
-    pub(crate) fn of(
+    pub(crate) fn new(
         schema: &RequestSchema,
         context: &RequestContext<'_>,
         version: &RoutedVersion,
@@ -126,11 +126,11 @@ impl Candidates {
 
     fn ids_of(&self, rows: &[usize]) -> Vec<ItemId<'static>> {
         let (data_type, raw) = &self.ids;
-        let all = Elements::of(*data_type, raw);
+        let all = Elements::new(*data_type, raw);
         let id = |row: &usize| match all.get(*row) {
             Some(_) if self.missing_ids.contains(row) => ItemId::Missing,
             Some(MISSING_TEXT) if *data_type == DataType::Bytes => ItemId::Missing,
-            Some(element) => ItemId::of_element(*data_type, element).into_owned(),
+            Some(element) => ItemId::from_element(*data_type, element).into_owned(),
             None => ItemId::Missing,
         };
         rows.iter().map(id).collect()
@@ -157,7 +157,7 @@ impl Candidates {
         }
         let order = best_first(&scores);
         let ids = self.ids_of(&order[..self.rows.min(rules.top as usize)]);
-        Ok(Some(ServedList { order, ids, item_axis: ItemAxis::of(signature, &signature.outputs[*output]) }))
+        Ok(Some(ServedList { order, ids, item_axis: ItemAxis::new(signature, &signature.outputs[*output]) }))
     }
 }
 
@@ -173,7 +173,7 @@ fn scores_in(response: &ModelInferResponse, output: &str, column: usize) -> Opti
         return None;
     }
     let raw = tensor.raw?;
-    let all = Elements::of(data_type, &raw);
+    let all = Elements::new(data_type, &raw);
     all.iter().skip(column).step_by(width).map(|score| elements::number(data_type, score)).collect()
 }
 

@@ -154,5 +154,5 @@ impl InferenceInner {
 
 /// Whether the failure is not the caller's fault and there is time left.
 fn is_worth_a_retry(error: &InferError, deadline: Option<Instant>) -> bool {
-    Fault::of(error).allows_fallback() && deadline.is_none_or(|deadline| deadline > Instant::now())
+    Fault::new(error).allows_fallback() && deadline.is_none_or(|deadline| deadline > Instant::now())
 }

@@ -113,7 +113,7 @@ pub fn inherited_contract(state: &State, model: &str, signature: &Signature) -> 
         .models
         .get(model)
         .filter(|model| model.versions.values().any(|version| version.contract.is_some()))?;
-    let schema = RequestSchema::of(state, model, None);
+    let schema = RequestSchema::from_state(state, model, None);
     let contract =
         schema.contract(schema.ordinal).filter(|contract| contract.missing_outputs(signature).is_empty())?;
     Contract { remote: None, ..contract.clone() }.to_text()

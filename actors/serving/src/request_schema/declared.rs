@@ -13,7 +13,7 @@ use super::ranking::{RANKING_KIND, RankRules};
 pub const PASS_THROUGH_KIND: &str = "PassThrough";
 pub const ENVELOPE_KIND: &str = "Envelope";
 const REMOTE_KIND: &str = "Remote";
-/// The kinds that [`DeclaredFields::of`] reads.
+/// The kinds that [`DeclaredFields::from_state`] reads.
 const KINDS: &[&str] =
     &[PASS_THROUGH_KIND, INPUTS_KIND, LOOKUP_KIND, RANKING_KIND, REMOTE_KIND, ENVELOPE_KIND];
 
@@ -42,7 +42,7 @@ pub struct DeclaredFields {
 }
 
 impl DeclaredFields {
-    pub fn of(state: &State, model: &str) -> Self {
+    pub fn from_state(state: &State, model: &str) -> Self {
         let mut kept: Vec<String> = spec(state, PASS_THROUGH_KIND, model)
             .and_then(|mut spec| serde_json::from_value(spec.get_mut("fields")?.take()).ok())
             .unwrap_or_default();
@@ -89,7 +89,7 @@ fn services(state: &State, model: &str) -> Vec<String> {
         return Vec::new();
     }
     let kind = REMOTE_KIND.parse::<KindName>().ok();
-    let documents = kind.iter().flat_map(|kind| state.resources.of_kind(kind));
+    let documents = kind.iter().flat_map(|kind| state.resources.for_kind(kind));
     documents.filter(names_model).map(|it| it.key.name.to_string()).collect()
 }
 
@@ -109,5 +109,5 @@ pub(crate) fn have_changed(state: &State, older: &State) -> bool {
 fn revisions(state: &State) -> impl Iterator<Item = u64> {
     let kinds = KINDS.iter().filter_map(|kind| kind.parse::<KindName>().ok());
     let revision = |resource: &std::sync::Arc<Resource>| resource.revision.get();
-    kinds.flat_map(|kind| state.resources.of_kind(&kind)).map(revision)
+    kinds.flat_map(|kind| state.resources.for_kind(&kind)).map(revision)
 }

@@ -21,7 +21,7 @@ pub struct MainInputs {
 
 impl MainInputs {
     /// `active` are the versions that get requests or copies of them.
-    pub(super) fn of<'a>(
+    pub(super) fn new<'a>(
         version: &Version,
         schema: &RequestSchema,
         active: impl Iterator<Item = &'a Version>,

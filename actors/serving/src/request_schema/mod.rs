@@ -146,12 +146,12 @@ enum Role {
 
 impl RequestSchema {
     /// The schema for requests that the route decides, or for those that name the version `pinned`.
-    pub fn of(state: &State, model: &Model, pinned: Option<Ordinal>) -> Self {
-        Self::with_declared(state, model, pinned, &DeclaredFields::of(state, model.name.as_str()))
+    pub fn from_state(state: &State, model: &Model, pinned: Option<Ordinal>) -> Self {
+        Self::with_declared(state, model, pinned, &DeclaredFields::from_state(state, model.name.as_str()))
     }
 
     /// The schema of a model that runs outside a cluster.
-    pub fn of_signature(signature: &Signature) -> Self {
+    pub fn from_signature(signature: &Signature) -> Self {
         let mut schema = Self { matrices: signature.matrix.iter().cloned().collect(), ..Self::default() };
         for input in &signature.by_column().inputs {
             let field = schema.field_or_new(&input.name);
@@ -258,7 +258,7 @@ impl RequestSchema {
         schema.has_bound_inputs = adapters.values().any(|adapter| adapter.renaming().is_some());
         schema.adapters = adapters;
         let others = versions.iter().filter(|(role, _)| *role > Role::Idle).map(|(_, version)| *version);
-        schema.main = MainInputs::of(main, &schema, others, &declared);
+        schema.main = MainInputs::new(main, &schema, others, &declared);
         schema.declare(declared);
         schema.index();
         if schema.versions_differ {

@@ -44,7 +44,7 @@ pub enum ItemAxis {
 }
 
 impl ItemAxis {
-    pub fn of(signature: &Signature, score: &TensorSpec) -> Self {
+    pub fn new(signature: &Signature, score: &TensorSpec) -> Self {
         if signature.batchable { Self::InAll } else { Self::Declared(score.shape.first().copied()) }
     }
 

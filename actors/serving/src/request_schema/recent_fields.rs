@@ -30,7 +30,7 @@ pub(crate) enum SentFields {
 
 impl SentFields {
     /// The result is right only for a request that is then answered.
-    pub(crate) fn of(schema: &RequestSchema, request: &ModelInferRequest) -> Self {
+    pub(crate) fn new(schema: &RequestSchema, request: &ModelInferRequest) -> Self {
         if schema.is_plain() {
             match (&request.inputs[..], &schema.matrices[..]) {
                 ([only], [matrix])

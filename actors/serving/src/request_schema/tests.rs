@@ -136,7 +136,7 @@ fn counts_outlast_a_change_of_the_schema_and_end_with_their_window() {
         (&both, &["age", "tenure", "tenure"], false, 30),
         (&both, &["age"], true, 30),
     ] {
-        recent.count(schema, &SentFields::of(schema, &request(names)), is_directed, at(seconds));
+        recent.count(schema, &SentFields::new(schema, &request(names)), is_directed, at(seconds));
     }
     let drawn = |seconds| {
         let counts = recent.read(Duration::from_secs(60), at(seconds)).drawn.unwrap();

@@ -79,7 +79,7 @@ impl RoutedRollout {
 
     /// The bucket that decides whether a key takes part; `None` if all keys do.
     pub fn enrolment_bucket(&self, key: &[u8]) -> Option<Bucket> {
-        (self.enrolment != PartsPerMillion::WHOLE).then(|| Bucket::of(&self.enrolment_salt, key))
+        (self.enrolment != PartsPerMillion::WHOLE).then(|| Bucket::from_key(&self.enrolment_salt, key))
     }
 
     /// Whether a key in that bucket takes part.

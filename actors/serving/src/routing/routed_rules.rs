@@ -22,7 +22,7 @@ struct Portion {
 
 impl Portion {
     fn bucket(&self, key: &[u8]) -> Bucket {
-        Bucket::of(&self.salt, key)
+        Bucket::from_key(&self.salt, key)
     }
 
     fn takes(&self, key: &[u8]) -> bool {
@@ -138,7 +138,7 @@ pub(crate) struct KnownConditions<'a> {
 }
 
 impl<'a> KnownConditions<'a> {
-    pub(crate) fn of(rules: &'a [RoutedRule], shadows: &'a [Arc<RoutedShadow>]) -> Self {
+    pub(crate) fn new(rules: &'a [RoutedRule], shadows: &'a [Arc<RoutedShadow>]) -> Self {
         Self { rules, shadows }
     }
 

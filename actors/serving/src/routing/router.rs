@@ -90,7 +90,7 @@ pub fn route(
         }
         enrolled_probability = rollout.enrolled_probability();
     }
-    let bucket = Bucket::of(&model.arm_salt, key);
+    let bucket = Bucket::from_key(&model.arm_salt, key);
     decision.arm = Some(bucket);
     let owner = route.table.owner(bucket).and_then(|ordinal| model.version(ordinal));
     let Some(version) = owner else {
@@ -312,7 +312,7 @@ mod tests {
         assert_eq!(decision.epoch.get(), cluster.index);
         assert_eq!(decision.rule, None);
         assert_eq!(decision.enrolment, None);
-        assert_eq!(decision.arm, Some(Bucket::of(&salt(DrawPurpose::Arm, 2), b"ada")));
+        assert_eq!(decision.arm, Some(Bucket::from_key(&salt(DrawPurpose::Arm, 2), b"ada")));
         assert!(routed.sticky);
     }
 

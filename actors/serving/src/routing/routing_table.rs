@@ -122,7 +122,7 @@ impl RoutedModel {
         rollout: Option<&Rollout>,
         known: Option<&Self>,
     ) -> Self {
-        let declared = DeclaredFields::of(state, model.name.as_str());
+        let declared = DeclaredFields::from_state(state, model.name.as_str());
         let schema = RequestSchema::with_declared(state, model, None, &declared);
         let unchanged = known.map(|known| &known.schema).filter(|known| ***known == schema);
         let schema = unchanged.map_or_else(|| Arc::new(schema), Arc::clone);
@@ -214,7 +214,7 @@ impl RoutedModel {
     }
 
     fn known_conditions(&self) -> KnownConditions<'_> {
-        KnownConditions::of(&self.rules, &self.shadows)
+        KnownConditions::new(&self.rules, &self.shadows)
     }
 
     fn is_made_from(
@@ -321,7 +321,8 @@ impl RoutingTable {
         let mut names = state.models_changed_since(&self.state);
         let has_other_documents = declared::have_changed(state, &self.state);
         let has_other_fields = |known: &RoutedModel| {
-            has_other_documents && known.declared != DeclaredFields::of(state, known.model.name.as_str())
+            has_other_documents
+                && known.declared != DeclaredFields::from_state(state, known.model.name.as_str())
         };
         if has_other_documents {
             names.extend(

@@ -104,7 +104,7 @@ impl RunTimes {
         // If rows never get cheaper, sharing runs only makes requests wait.
         let rows =
             if self.rows_get_cheaper() { self.shortest_good_run().max(self.largest_short_run()) } else { 1 };
-        BatchSize { rows, time: self.of(rows) }
+        BatchSize { rows, time: self.get(rows) }
     }
 
     /// Like [`Self::best`], for runs that must not take longer than [`SHORT_RUN`]; `None` if no smaller size
@@ -119,7 +119,7 @@ impl RunTimes {
     }
 
     /// Time of a run of `rows` rows, rounded up to the next measured size; `None` if it was not measured.
-    pub(crate) fn of(&self, rows: usize) -> Option<Duration> {
+    pub(crate) fn get(&self, rows: usize) -> Option<Duration> {
         self.times.get(rows.max(1).next_power_of_two().trailing_zeros() as usize).copied()
     }
 
@@ -256,7 +256,7 @@ mod tests {
     #[test]
     fn a_size_in_between_takes_as_long_as_the_next_larger_one() {
         let times = measured(&[10, 20, 40]);
-        let micros = [0, 1, 2, 3, 4, 5].map(|rows| times.of(rows).map(|time| time.as_micros()));
+        let micros = [0, 1, 2, 3, 4, 5].map(|rows| times.get(rows).map(|time| time.as_micros()));
         assert_eq!(micros, [Some(10), Some(10), Some(20), Some(40), Some(40), None]);
     }
 

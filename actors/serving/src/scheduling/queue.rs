@@ -366,10 +366,10 @@ impl RequestQueue {
         let now = limits.queued_at;
         let (requests, rows) = state.waiting.ahead_of(class);
         let wait = state.pace.wait(Backlog { requests, rows }, parallelism, now);
-        if let (Some(wait), Some(run)) = (wait, state.pace.of_coming_run(own_rows)) {
+        if let (Some(wait), Some(run)) = (wait, state.pace.for_coming_run(own_rows)) {
             limits.allow(wait, run).map_err(|too_short| refusals::not_in_time(&self.model, too_short))?;
         }
-        let full_run = state.pace.of_run(parallelism.max_rows);
+        let full_run = state.pace.for_run(parallelism.max_rows);
         let assumed_rows = self.assumed_rows as usize;
         let assumed_wait = match assumed_rows {
             1 => wait,
@@ -575,7 +575,7 @@ impl RequestQueue {
     /// Longest time that an accepted request may wait at the current pace; `None` before the first run.
     pub(crate) fn longest_wait(&self) -> Option<Duration> {
         let state = self.state.lock();
-        let full_run = state.pace.of_run(state.parallelism.max_rows)?;
+        let full_run = state.pace.for_run(state.parallelism.max_rows)?;
         let (requests, rows) = state.waiting.all();
         let wait = state.pace.wait(Backlog { requests, rows }, state.parallelism, Instant::now())?;
         let assumed_crew = Parallelism {
@@ -610,7 +610,7 @@ fn pause_for_more(state: &State, limits: BatchLimits) -> Option<Duration> {
     }
     let now = Instant::now();
     let mut until = state.waiting.oldest()?.checked_add(limits.max_delay)?;
-    let run = state.pace.of_run(rows).unwrap_or_default();
+    let run = state.pace.for_run(rows).unwrap_or_default();
     if let Some(join_by) = state.waiting.earliest_join_by(run) {
         until = until.min(join_by);
     }

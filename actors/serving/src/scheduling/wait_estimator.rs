@@ -47,7 +47,7 @@ pub(crate) struct WaitEstimator {
 impl WaitEstimator {
     /// Records the start of a run of `rows` rows.
     pub(crate) fn begin(&mut self, rows: usize, now: Instant, instances: usize) {
-        let due = self.of_run(rows).and_then(|time| now.checked_add(time)).unwrap_or(now);
+        let due = self.for_run(rows).and_then(|time| now.checked_add(time)).unwrap_or(now);
         self.due.insert(self.due.partition_point(|other| *other <= due), due);
         while self.due.len() > instances.clamp(1, PRESENT_RUNS_MAX) {
             self.due.pop_front();
@@ -72,7 +72,7 @@ impl WaitEstimator {
     /// Records the end of a run that may have been ended early. Its time counts only if it is longer than
     /// expected.
     pub(crate) fn end_early(&mut self, rows: usize, took: Duration) {
-        match self.of_run(rows) {
+        match self.for_run(rows) {
             Some(expected) if took > expected => self.end(rows, took),
             _ => self.end_unmeasured(),
         }
@@ -85,7 +85,7 @@ impl WaitEstimator {
 
     /// Time of a run of `rows` rows; `None` before any measurement. If this size has not run yet, uses the
     /// next larger measured size, or else the next smaller one, scaled up in proportion.
-    pub(crate) fn of_run(&self, rows: usize) -> Option<Duration> {
+    pub(crate) fn for_run(&self, rows: usize) -> Option<Duration> {
         let class = size_class(rows);
         let larger = self.mean_nanos[class..].iter().find(|nanos| **nanos > 0);
         if let Some(nanos) = larger {
@@ -98,13 +98,13 @@ impl WaitEstimator {
 
     /// Time of the run that a new request of `rows` rows will be part of. It is expected to be as large as
     /// the newest runs. `None` before any measurement.
-    pub(crate) fn of_coming_run(&self, rows: usize) -> Option<Duration> {
-        Some(self.of_run(rows)?.max(Duration::from_nanos(self.newest_nanos)))
+    pub(crate) fn for_coming_run(&self, rows: usize) -> Option<Duration> {
+        Some(self.for_run(rows)?.max(Duration::from_nanos(self.newest_nanos)))
     }
 
     /// Time until the run of a request with this work ahead of it begins; `None` before any measurement.
     pub(crate) fn wait(&self, ahead: Backlog, parallelism: Parallelism, now: Instant) -> Option<Duration> {
-        let full_run = self.of_run(parallelism.max_rows)?;
+        let full_run = self.for_run(parallelism.max_rows)?;
         let runs = match parallelism.max_rows {
             0 | 1 => ahead.requests,
             // A request with more rows than a batch is one run.
@@ -164,7 +164,7 @@ mod tests {
     fn a_size_that_has_not_run_is_judged_by_its_neighbours() {
         let pace = measured(&[(2, 10), (8, 16)]);
         for (rows, millis) in [(1, 10), (2, 10), (3, 16), (7, 16), (8, 16), (9, 32), (32, 64)] {
-            assert_eq!(pace.of_run(rows), Some(Duration::from_millis(millis)), "{rows} rows");
+            assert_eq!(pace.for_run(rows), Some(Duration::from_millis(millis)), "{rows} rows");
         }
     }
 
@@ -172,34 +172,34 @@ mod tests {
     fn a_run_that_was_ended_early_says_only_that_others_take_longer() {
         let mut pace = measured(&[(1, 8)]);
         pace.end_early(1, 2 * MS);
-        assert_eq!(pace.of_run(1), Some(8 * MS));
+        assert_eq!(pace.for_run(1), Some(8 * MS));
         pace.end_early(1, 16 * MS);
-        assert_eq!(pace.of_run(1), Some(9 * MS));
+        assert_eq!(pace.for_run(1), Some(9 * MS));
         let mut unknown = WaitEstimator::default();
         unknown.end_early(1, MS);
-        assert_eq!(unknown.of_run(1), None);
+        assert_eq!(unknown.for_run(1), None);
     }
 
     #[test]
     fn the_mean_follows_the_newest_runs() {
         let mut pace = measured(&[(1, 80)]);
         pace.end(1, 8 * MS);
-        assert_eq!(pace.of_run(1), Some(71 * MS));
+        assert_eq!(pace.for_run(1), Some(71 * MS));
         for _ in 0..100 {
             pace.end(1, 8 * MS);
         }
-        assert!(pace.of_run(1).unwrap() < 9 * MS);
+        assert!(pace.for_run(1).unwrap() < 9 * MS);
     }
 
     #[test]
     fn one_run_that_was_held_up_hardly_changes_the_pace_and_many_slow_ones_do() {
         let mut pace = measured(&[(1, 8)]);
         pace.end(1, 800 * MS);
-        assert_eq!(pace.of_run(1), Some(11 * MS));
+        assert_eq!(pace.for_run(1), Some(11 * MS));
         for _ in 0..50 {
             pace.end(1, 800 * MS);
         }
-        assert!(pace.of_run(1).unwrap() > 700 * MS);
+        assert!(pace.for_run(1).unwrap() > 700 * MS);
     }
 
     #[test]

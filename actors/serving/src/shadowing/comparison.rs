@@ -169,8 +169,8 @@ fn difference(
     else {
         return Some(OutputMismatch::Unreadable);
     };
-    let live_elements = Elements::of(data_type, live_raw);
-    let shadow_elements = Elements::of(data_type, shadow_raw);
+    let live_elements = Elements::new(data_type, live_raw);
+    let shadow_elements = Elements::new(data_type, shadow_raw);
     let pair = Pair { data_type, live: live_elements, shadow: shadow_elements };
     let rank = live.shape.len();
     let row = row_length(live.shape);

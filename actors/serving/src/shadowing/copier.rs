@@ -109,7 +109,7 @@ impl Copier {
         }
         lines.sort().iter().for_each(|copy| self.drop_copy(copy, DropReason::QueueFull));
         let mut started = false;
-        while let Some(copy) = lines.next(|shadow| running.of(shadow) < self.concurrency) {
+        while let Some(copy) = lines.next(|shadow| running.get(shadow) < self.concurrency) {
             if copy.original.answered_at.elapsed() > self.deadline {
                 self.drop_copy(&copy, DropReason::TooLate);
                 continue;
@@ -143,7 +143,7 @@ impl Copier {
         match self.ask(&copy, began + self.deadline).await {
             CopyOutcome::Answered(answer) => self.compare(&copy, &answer, began.elapsed()),
             CopyOutcome::Dropped(reason) => self.drop_copy(&copy, reason),
-            CopyOutcome::Failed(error) if Fault::of(&error) == Fault::Declined => {
+            CopyOutcome::Failed(error) if Fault::new(&error) == Fault::Declined => {
                 self.recorder.count(key_of(&copy), ShadowCell::declined);
             }
             CopyOutcome::Failed(error) => {
@@ -291,7 +291,7 @@ struct Running {
 }
 
 impl Running {
-    fn of(&self, shadow: VersionId) -> usize {
+    fn get(&self, shadow: VersionId) -> usize {
         self.by_shadow.borrow().get(&shadow).copied().unwrap_or(0)
     }
 

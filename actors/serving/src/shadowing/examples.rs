@@ -190,7 +190,7 @@ fn excerpt(name: &str, tensor: &MessageTensor<'_>) -> Excerpt {
     let mut bytes = 0;
     let mut count = 0;
     if let (Some(data_type), Some(raw)) = (tensor.data_type(), &tensor.raw) {
-        let elements = Elements::of(data_type, raw);
+        let elements = Elements::new(data_type, raw);
         count = elements.len();
         for element in elements.iter().take(VALUES_MAX) {
             let value = show(data_type, element);

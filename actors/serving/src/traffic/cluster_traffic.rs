@@ -218,7 +218,7 @@ impl ClusterTraffic {
     /// Counts of the `wanted` models, for all nodes together.
     pub fn counts_of(&self, wanted: impl Fn(u64) -> bool) -> ClusterCounts {
         let mut counts =
-            ClusterCounts { exposures: self.exposures.of_models(&wanted), ..ClusterCounts::default() };
+            ClusterCounts { exposures: self.exposures.for_models(&wanted), ..ClusterCounts::default() };
         counts.reported_by.extend(self.by_node.keys());
         for ledgers in self.all_ledgers() {
             let of_wanted = |key: &CellKey| wanted(key.version.model_id);
@@ -246,10 +246,10 @@ impl ClusterTraffic {
     /// Like [`Self::to_wire`], with only the counts of one model.
     pub(super) fn model_to_wire(&self, model_id: u64) -> Vec<NodeReport> {
         let part = |(node_id, known): (&NodeId, &RunningBoot)| {
-            (*node_id, RunningBoot { ledgers: known.ledgers.of_model(model_id), ..*known })
+            (*node_id, RunningBoot { ledgers: known.ledgers.for_model(model_id), ..*known })
         };
         let by_node = self.by_node.iter().map(part).collect();
-        let ended = self.ended.of_model(model_id);
+        let ended = self.ended.for_model(model_id);
         Self { by_node, ended, ..Self::default() }.to_wire(|_| None)
     }
 

@@ -24,7 +24,7 @@ pub struct DrawCell {
 
 impl DrawCell {
     /// Depends only on the id, so a reward finds the cell of its request. `None` if no rollout has drawn.
-    pub fn of(decision: &Decision) -> Option<Self> {
+    pub fn new(decision: &Decision) -> Option<Self> {
         let (drawn, bucket) = decision.drawn.zip(decision.arm)?;
         let at = LogTime::from_micros((drawn.at_millis / 1_000).saturating_mul(1_000_000));
         Some(Self {
@@ -45,7 +45,7 @@ pub struct DrawCounts {
 
 impl DrawCounts {
     pub(super) fn record(&self, decision: &Decision) {
-        let (Some(cell), mut counts) = (DrawCell::of(decision), self.fresh.local()) else { return };
+        let (Some(cell), mut counts) = (DrawCell::new(decision), self.fresh.local()) else { return };
         if counts.len() < CELLS_MAX || counts.contains_key(&cell) {
             *counts.entry(cell).or_default() += 1;
         } else {

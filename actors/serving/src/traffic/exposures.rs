@@ -55,7 +55,7 @@ impl Exposures {
     }
 
     /// Units of the `wanted` models.
-    pub fn of_models(&self, wanted: impl Fn(u64) -> bool) -> Self {
+    pub fn for_models(&self, wanted: impl Fn(u64) -> bool) -> Self {
         let of_wanted = self.sets.iter().filter(|(route, _)| wanted(route.model_id));
         Self { sets: of_wanted.map(|(route, units)| (*route, Arc::clone(units))).collect(), dropped: 0 }
     }

@@ -36,7 +36,7 @@ impl Ledgers {
     }
 
     /// The requests and copies of one model.
-    pub(crate) fn of_model(&self, model_id: u64) -> Self {
+    pub(crate) fn for_model(&self, model_id: u64) -> Self {
         fn part<C: Counts>(all: &Ledger<C>, model_id: u64) -> Ledger<C> {
             let mut part = Ledger::default();
             part.absorb(all.cells_of(model_id).map(|(key, cell)| (*key, cell.clone())));

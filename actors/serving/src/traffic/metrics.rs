@@ -58,7 +58,7 @@ pub(crate) struct RequestSeries {
 }
 
 impl VersionMetrics {
-    pub(crate) fn of_requests(&self) -> Option<&RequestSeries> {
+    pub(crate) fn for_requests(&self) -> Option<&RequestSeries> {
         self.of_requests.get_or_init(|| Some(self.families.request_series(&self.key))).as_ref()
     }
 
@@ -74,7 +74,7 @@ impl VersionMetrics {
 
     /// Counts a request that was not run for lack of time or capacity.
     pub(crate) fn refused(&self, error: &InferError) {
-        let Some(series) = self.of_requests() else { return };
+        let Some(series) = self.for_requests() else { return };
         match error {
             InferError::Overloaded { reason, .. } => {
                 let place = Overload::ALL.iter().position(|other| other == reason);
@@ -146,7 +146,7 @@ impl InferenceMetrics {
         self.texts_cut.with_label_values(&[key.model.as_str(), key.ordinal.to_string().as_str()])
     }
 
-    pub(crate) fn of_version(&self, key: &VersionKey) -> VersionMetrics {
+    pub(crate) fn for_version(&self, key: &VersionKey) -> VersionMetrics {
         let version = key.ordinal.to_string();
         let labels = [key.model.as_str(), version.as_str()];
         VersionMetrics {

@@ -15,13 +15,13 @@ pub(crate) struct QueueCell {
 }
 
 impl QueueCell {
-    pub(super) fn of(version: VersionId, queued: u64, micros: u64) -> (CellKey, Self) {
+    pub(super) fn new(version: VersionId, queued: u64, micros: u64) -> (CellKey, Self) {
         (CellKey { version, epoch: OLDER_EPOCHS }, Self { queued, micros })
     }
 
     pub(super) fn from_wire(wire: &WireCell) -> (CellKey, Self) {
         let version = VersionId { model_id: wire.model_id, ordinal: Ordinal::new(wire.ordinal) };
-        Self::of(version, wire.queued, wire.queue_us)
+        Self::new(version, wire.queued, wire.queue_us)
     }
 }
 

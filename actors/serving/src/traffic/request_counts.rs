@@ -141,8 +141,8 @@ impl<'a> CountGuard<'a> {
 
     fn failure(&self, error: &InferError) -> (RequestOutcome, &'static str) {
         let fault = match error {
-            InferError::Cancelled => Fault::of_departure(self.started, self.deadline, Instant::now()),
-            _ => Fault::of(error),
+            InferError::Cancelled => Fault::from_departure(self.started, self.deadline, Instant::now()),
+            _ => Fault::new(error),
         };
         (RequestOutcome::Failed(fault), code_of(error))
     }

@@ -48,7 +48,7 @@ struct FailureCounters {
 }
 
 impl FailureCounters {
-    fn of(&self, error: &InferError) -> &AtomicU64 {
+    fn get(&self, error: &InferError) -> &AtomicU64 {
         match error {
             InferError::Overloaded { .. } | InferError::DeadlineExceeded(_) => &self.rejected,
             InferError::Cancelled => &self.cancelled,
@@ -169,7 +169,7 @@ impl RunStatistics {
     /// Counts a request that failed or was cancelled after this time.
     pub(crate) fn failure(&self, took: Duration, error: &InferError) {
         self.fail.add(took);
-        self.failures.of(error).fetch_add(1, Relaxed);
+        self.failures.get(error).fetch_add(1, Relaxed);
     }
 
     pub(crate) fn failures(&self) -> FailureCounts {

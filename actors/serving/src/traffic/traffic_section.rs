@@ -157,7 +157,7 @@ impl TrafficSection {
         }
         let used = (self.queues)().into_iter().filter(|(_, queued, _)| *queued > 0);
         ledgers.queues = Ledger::default();
-        ledgers.queues.absorb(used.map(|(version, queued, micros)| QueueCell::of(version, queued, micros)));
+        ledgers.queues.absorb(used.map(|(version, queued, micros)| QueueCell::new(version, queued, micros)));
         self.queue_cells.lock().clone_from(&ledgers.queues);
         if let Some((passed, came)) = windows.mark(now, ledgers.clone()) {
             self.history.add(passed, &came);

@@ -12,7 +12,7 @@ use crate::scheduling::for_service::ForService;
 
 impl ForService {
     /// `None` for a local version. Takes the requested outputs that only the service can check.
-    pub(super) fn of(
+    pub(super) fn new(
         version: &ServedVersion,
         request: &mut ModelInferRequest,
         run: &RunContext<'_>,

@@ -55,7 +55,7 @@ pub(super) fn open_on_any(plan: &VersionPlan, devices: &[Device]) -> Result<Open
 
 fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String> {
     plan.check_settings()?;
-    let _at_work = CrashSuspect::of(&plan.key).is_working();
+    let _at_work = CrashSuspect::new(&plan.key).is_working();
     let opened = catch_unwind(AssertUnwindSafe(|| {
         let options = plan.session_options(device);
         let mut session = plan.open(&options)?;
@@ -114,7 +114,7 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
     let adapts_to_load = session.limits().adapts_to_load;
     let facts = ModeInput {
         one_row: times.one_row(),
-        full_batch: if short.is_some() { times.of(local_rows) } else { None },
+        full_batch: if short.is_some() { times.get(local_rows) } else { None },
         model_bytes: session.native_bytes().or_else(|| session.chain_bytes()).unwrap_or_else(file_bytes),
         shared: on_a_core.is_some(),
         // A core would only wait for the process of a Python model, or for a service.
@@ -175,7 +175,7 @@ fn open_lanes(plan: &VersionPlan, shared: Option<ModelSession>, max_batch: usize
 }
 
 pub(super) fn open_for_lane(plan: &VersionPlan, max_batch: usize) -> Result<ModelSession, String> {
-    let _at_work = CrashSuspect::of(&plan.key).is_working();
+    let _at_work = CrashSuspect::new(&plan.key).is_working();
     let opened = catch_unwind(AssertUnwindSafe(|| {
         let mut session = plan.open(&SessionOptions::INSPECTION)?;
         warm_up_another(&mut session, max_batch, plan.max_run_time());

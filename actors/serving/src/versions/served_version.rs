@@ -297,7 +297,7 @@ impl ServedVersion {
         let measured_rows = plan.unbatched.as_ref().map_or(1, |unbatched| unbatched.measured_rows);
         Self {
             ordinal_text: plan.key.ordinal.to_string(),
-            usual_size: UsualSize::of(&effective),
+            usual_size: UsualSize::new(&effective),
             effective,
             queue: queue.with_capacity_of_batches(measured_rows),
             lanes,
@@ -307,7 +307,7 @@ impl ServedVersion {
             extra_instances: Mutex::default(),
             statistics: RunStatistics::new(max_batch),
             metrics,
-            suspect: CrashSuspect::of(&plan.key),
+            suspect: CrashSuspect::new(&plan.key),
             liveness,
             example_input: ExampleInput::default(),
             concatenation_off: AtomicBool::new(false),
@@ -431,7 +431,7 @@ impl ServedVersion {
         terms: QueuePolicy,
         kind: ArrivalKind,
     ) -> Result<Arrival, InferError> {
-        let for_service = ForService::of(self, &mut request, run);
+        let for_service = ForService::new(self, &mut request, run);
         let unread =
             run.facts.body.as_ref().filter(|body| !body.unread.is_empty() && kind != ArrivalKind::Copy);
         let checked = match (for_service.as_ref().and_then(|it| it.parts.stand_in(&request.id)), unread) {

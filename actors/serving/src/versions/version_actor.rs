@@ -177,7 +177,7 @@ impl VersionState {
         let correction = session.correction().map(str::to_owned);
         let mode = if lanes.is_some() { Mode::Local } else { Mode::Dedicated };
         let max_bytes = session.shared_bytes_max();
-        let metrics = metrics.of_version(&key);
+        let metrics = metrics.for_version(&key);
         let version = Arc::new(ServedVersion::new(plan, max_batch, run_cost, max_bytes, metrics, lanes));
         if let Some(lanes) = &version.lanes {
             let myself = myself.clone();

@@ -22,7 +22,7 @@ pub(crate) fn warm_up(session: &mut ModelSession, batching: bool, max_run_time: 
     let rows_max = if session.native_bytes().is_some() { NATIVE_ROWS_MAX } else { ROWS_MAX };
     let rows_max = if batching { rows_max } else { 1 };
     let limits = session.limits();
-    let clock = Clock::of(session);
+    let clock = Clock::new(session);
     let give_up_at = clock.now() + limits.measuring_time;
     let mut timer = RunTimer { session, clock, give_up_at, warm_rows: 0, failed_rows: None };
     if limits.plans_each_size {
@@ -119,7 +119,7 @@ enum Clock {
 }
 
 impl Clock {
-    fn of(session: &ModelSession) -> Self {
+    fn new(session: &ModelSession) -> Self {
         if session.runs_on_one_thread() { Self::OfThread } else { Self::OnTheWall(Instant::now()) }
     }
 

@@ -239,7 +239,7 @@ impl BatchWorker<'_> {
         let mut metrics = None;
         if !jobs.iter().all(|job| job.kind.is_internal()) {
             self.version.statistics.run(&run_phases, rows);
-            metrics = self.version.metrics.of_requests();
+            metrics = self.version.metrics.for_requests();
         }
         if let Some(metrics) = metrics {
             metrics.compute_seconds.observe(run_phases.compute_infer.as_secs_f64());

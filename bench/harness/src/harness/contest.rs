@@ -159,7 +159,7 @@ impl Bench {
         }
         let requests = outcome.answered_since_start.max(1) as f64;
         let server_cpu_us = spent.as_secs_f64() * 1e6 / requests;
-        let sample = RoundFigures { server_cpu_us, ..RoundFigures::of(&outcome) };
+        let sample = RoundFigures { server_cpu_us, ..RoundFigures::new(&outcome) };
         Ok(RoundSample { sample, outcome })
     }
 
@@ -221,7 +221,7 @@ impl Bench {
         let measurements = self.alternate_with(scenario, entries, |entry, _| {
             if entry == 0 {
                 let report = self.raw(model, cores, batch, self.pace.duration)?;
-                sessions.rounds.push(RoundFigures::of_rows(report.rows_per_second));
+                sessions.rounds.push(RoundFigures::from_rows(report.rows_per_second));
             }
             Ok(())
         })?;

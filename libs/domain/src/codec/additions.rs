@@ -51,7 +51,7 @@ struct MoreOfRollout {
 }
 
 impl SpecAdditions {
-    fn of<V>(spec: &RolloutSpec<V>) -> Self {
+    fn new<V>(spec: &RolloutSpec<V>) -> Self {
         let (expected_loss, guardrails) = match &spec.strategy {
             Strategy::AbTest(experiment) => (None, experiment.guardrails.clone()),
             Strategy::Bandit(bandit) => (bandit.stop.and_then(|stop| stop.expected_loss), Vec::new()),
@@ -81,7 +81,7 @@ impl<V> Extended for RolloutSpec<V> {
     const NEWEST: u16 = 5;
 
     fn more(&self) -> Option<SpecAdditions> {
-        (!self.fits_feature_level_4()).then(|| SpecAdditions::of(self))
+        (!self.fits_feature_level_4()).then(|| SpecAdditions::new(self))
     }
 
     fn grown(mut self, more: Option<SpecAdditions>) -> Self {
@@ -115,7 +115,7 @@ impl<V> Extended for RolloutSpec<V> {
     fn parts(&self) -> Vec<Vec<u8>> {
         if let Some(missing) = missing_of_guardrails(self) {
             return vec![
-                freeze(&SpecAdditions::of(self)),
+                freeze(&SpecAdditions::new(self)),
                 freeze(&self.description),
                 freeze(&self.new_inputs),
                 freeze(&missing),
@@ -124,7 +124,7 @@ impl<V> Extended for RolloutSpec<V> {
         if self.description.is_empty() && self.new_inputs.is_empty() {
             return self.more().iter().map(freeze).collect();
         }
-        let mut parts = vec![freeze(&SpecAdditions::of(self)), freeze(&self.description)];
+        let mut parts = vec![freeze(&SpecAdditions::new(self)), freeze(&self.description)];
         parts.extend((!self.new_inputs.is_empty()).then(|| freeze(&self.new_inputs)));
         parts
     }
@@ -225,7 +225,7 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
     let rollouts: Vec<_> = state.rollouts.iter().collect();
     let marks: Vec<_> = state.rollouts.feedback_marks().collect();
     let retired: Vec<_> = state.models.iter().flat_map(|model| retired(model)).collect();
-    let more: Vec<_> = state.rollouts.iter().filter_map(|rollout| MoreOfRollout::of(rollout)).collect();
+    let more: Vec<_> = state.rollouts.iter().filter_map(|rollout| MoreOfRollout::new(rollout)).collect();
     let credited: Vec<_> = state.rollouts.credited().collect();
     let newest_delta = state.rollouts.newest_delta();
     let fences: Vec<_> =
@@ -509,7 +509,7 @@ fn matrices(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, &NamedM
 
 impl MoreOfRollout {
     /// `None` if there is nothing to add.
-    fn of(live: &Rollout) -> Option<Self> {
+    fn new(live: &Rollout) -> Option<Self> {
         let cells = live.learning.cells().filter(|(cell, _)| cell.metric != PRIMARY);
         let cells: Vec<_> = cells.map(|(cell, totals)| (cell.metric, *cell, *totals)).collect();
         let spec = live.spec.more();

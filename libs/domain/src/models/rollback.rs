@@ -33,7 +33,7 @@ impl State {
                 && rollout.before.iter().all(|(ordinal, _)| model.versions.contains_key(ordinal))
         };
         let promotions =
-            self.rollouts.of_model(model.name.as_str()).map(|rollout| &**rollout).filter(can_be_undone);
+            self.rollouts.for_model(model.name.as_str()).map(|rollout| &**rollout).filter(can_be_undone);
         if let Some(last) = promotions.max_by_key(|rollout| rollout.started_at) {
             return Some(stable_of(last));
         }

@@ -93,7 +93,7 @@ pub enum SpecProblem {
 
 impl SpecProblem {
     /// Describes the problem, with numbers in the unit of the field.
-    pub fn of(&self, field: &str) -> String {
+    pub fn for_field(&self, field: &str) -> String {
         let Self::OutOfRange { found, min, max } = self else { return self.to_string() };
         let [found, least] = [found, min].map(|number| as_written(field, *number));
         match *max {

@@ -406,7 +406,7 @@ impl Rollouts {
     }
 
     /// In order of name.
-    pub fn of_model(&self, model: &str) -> impl Iterator<Item = &Arc<Rollout>> + use<'_> {
+    pub fn for_model(&self, model: &str) -> impl Iterator<Item = &Arc<Rollout>> + use<'_> {
         self.by_model.get(model).into_iter().flatten().filter_map(|name| self.by_name.get(name))
     }
 

@@ -45,7 +45,7 @@ impl RolloutSpec {
                 let shift = |weight: &PartsPerMillion| Stage {
                     weights: split(self.from, *to, *weight),
                     hold: *every,
-                    ..Stage::of(StageKind::Shift)
+                    ..Stage::new(StageKind::Shift)
                 };
                 let mut stages: Vec<Stage> =
                     validate.iter().map(|validation| validation.stage(self.from, *to)).collect();
@@ -65,7 +65,7 @@ impl RolloutSpec {
 }
 
 impl Stage {
-    fn of(kind: StageKind) -> Self {
+    fn new(kind: StageKind) -> Self {
         Self {
             kind,
             weights: Vec::new(),
@@ -91,7 +91,7 @@ impl Validation {
             shadow: Some(shadow),
             hold: self.hold,
             min_requests: self.min_requests,
-            ..Stage::of(StageKind::Validate)
+            ..Stage::new(StageKind::Validate)
         }
     }
 }
@@ -107,13 +107,13 @@ impl CanaryStep {
             hold,
             until_approved,
             gates: self.gates.clone(),
-            ..Stage::of(StageKind::Shift)
+            ..Stage::new(StageKind::Shift)
         }
     }
 }
 
 fn experiment_stage(arms: &[Arm]) -> Stage {
-    Stage { weights: weights_of(arms), ..Stage::of(StageKind::Experiment) }
+    Stage { weights: weights_of(arms), ..Stage::new(StageKind::Experiment) }
 }
 
 /// Weights in order of ordinal, without zeroes.

@@ -15,15 +15,15 @@ fn keys_fall_into_the_buckets_that_another_implementation_gives() {
         ("checkout:v3", "alice@example.com", 581_978),
         ("checkout:v3", "日本語", 865_666),
     ] {
-        assert_eq!(Bucket::of(salt.as_bytes(), key.as_bytes()).get(), bucket, "{salt} {key}");
+        assert_eq!(Bucket::from_key(salt.as_bytes(), key.as_bytes()).get(), bucket, "{salt} {key}");
     }
 }
 
 #[test]
 fn the_smallest_and_the_largest_hash_fall_into_the_first_and_the_last_bucket() {
-    assert_eq!(Bucket::of_hash(0).get(), 0);
-    assert_eq!(Bucket::of_hash(u64::MAX).get(), 999_999);
-    assert_eq!(Bucket::of_hash(1 << 63).get(), 500_000);
+    assert_eq!(Bucket::from_hash(0).get(), 0);
+    assert_eq!(Bucket::from_hash(u64::MAX).get(), 999_999);
+    assert_eq!(Bucket::from_hash(1 << 63).get(), 500_000);
 }
 
 #[test]
@@ -34,5 +34,5 @@ fn a_million_is_no_bucket() {
 
 #[test]
 fn salt_and_key_do_not_run_into_each_other() {
-    assert_ne!(Bucket::of(b"ab", b"c"), Bucket::of(b"a", b"bc"));
+    assert_ne!(Bucket::from_key(b"ab", b"c"), Bucket::from_key(b"a", b"bc"));
 }

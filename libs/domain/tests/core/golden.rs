@@ -457,7 +457,7 @@ fn outcomes() -> Vec<(&'static str, Outcome)> {
 
 /// A state with all phases, a draining, a removed and a moved node, a retired name, answers and refusals.
 fn full_state() -> State {
-    let mut log = Log::of_two();
+    let mut log = Log::with_two();
     log.accept(join(3, 1));
     log.accept(drain(1_003));
     log.accept(remove(1_004));

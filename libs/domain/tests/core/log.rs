@@ -41,7 +41,7 @@ impl Log {
     }
 
     /// A founded log with a second member, whose id is 1003.
-    pub fn of_two() -> Self {
+    pub fn with_two() -> Self {
         let mut log = Self::founded();
         log.accept(join(2, 2));
         log

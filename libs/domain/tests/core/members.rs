@@ -38,14 +38,14 @@ fn the_founder_is_1000_and_others_get_the_index_of_their_join_entry_and_1000() {
 
 #[test]
 fn the_same_uuid_keeps_its_id_and_joining_unchanged_changes_nothing() {
-    let mut log = Log::of_two();
+    let mut log = Log::with_two();
     assert_eq!(log.find_unchanged(join(2, 2)), Some(1_003));
     assert_eq!(log.state.members.iter().count(), 2);
 }
 
 #[test]
 fn a_member_that_comes_back_elsewhere_is_announced_and_stays_drained() {
-    let mut log = Log::of_two();
+    let mut log = Log::with_two();
     log.accept(drain(1_003));
     let (events, outcome) = log.apply(join_at(2, 2, 9003));
     assert_eq!(outcome.unwrap().created, Some(1_003));
@@ -65,7 +65,7 @@ fn a_member_that_comes_back_elsewhere_is_announced_and_stays_drained() {
 
 #[test]
 fn draining_and_undraining_are_idempotent() {
-    let mut log = Log::of_two();
+    let mut log = Log::with_two();
     assert_eq!(log.accept(drain(1_003)), [Event::Member(MemberEvent::NodeDrained { node_id: node(1_003) })]);
     assert!(log.state.members.get(node(1_003)).unwrap().draining);
     assert_eq!(log.find_unchanged(drain(1_003)), None);
@@ -79,7 +79,7 @@ fn draining_and_undraining_are_idempotent() {
 
 #[test]
 fn the_last_node_that_serves_can_neither_be_drained_nor_removed() {
-    let mut log = Log::of_two();
+    let mut log = Log::with_two();
     log.accept(drain(FOUNDER));
     assert_eq!(log.refuse(drain(1_003)), Rejection::LastNode(node(1_003)));
     assert_eq!(log.refuse(remove(1_003)), Rejection::LastNode(node(1_003)));
@@ -89,7 +89,7 @@ fn the_last_node_that_serves_can_neither_be_drained_nor_removed() {
 
 #[test]
 fn who_is_no_member_cannot_be_drained_undrained_or_removed() {
-    let mut log = Log::of_two();
+    let mut log = Log::with_two();
     for command in [drain(9), undrain(9), remove(9)] {
         assert_eq!(log.refuse(command), Rejection::UnknownNode(node(9)));
     }
@@ -97,7 +97,7 @@ fn who_is_no_member_cannot_be_drained_undrained_or_removed() {
 
 #[test]
 fn a_removed_id_is_remembered_and_its_uuid_gets_a_new_one() {
-    let mut log = Log::of_two();
+    let mut log = Log::with_two();
     assert_eq!(log.accept(remove(1_003)), [Event::Member(MemberEvent::NodeRemoved { node_id: node(1_003) })]);
     assert!(log.state.members.was_removed(node(1_003)));
     assert!(!log.state.members.was_removed(node(FOUNDER)));

@@ -101,7 +101,7 @@ fn as_many_keys_move_as_expected() {
         let before = OwnershipTable::new(&weights(&old));
         let after = before.reweighted(&weights(&new));
         let moved = (0..20_000)
-            .map(|user| Bucket::of(b"exp-1", format!("user-{user}").as_bytes()))
+            .map(|user| Bucket::from_key(b"exp-1", format!("user-{user}").as_bytes()))
             .filter(|bucket| before.owner(*bucket) != after.owner(*bucket))
             .count();
         assert_eq!(moved, expected, "{old:?} -> {new:?}");
@@ -199,7 +199,7 @@ proptest! {
 
 /// The owner of the key `user-NUMBER`, under a fixed salt.
 fn owner_of_key(table: &OwnershipTable, number: u32) -> Ordinal {
-    let bucket = Bucket::of(b"a\x02\0\0\0\0\0\0\0", format!("user-{number}").as_bytes());
+    let bucket = Bucket::from_key(b"a\x02\0\0\0\0\0\0\0", format!("user-{number}").as_bytes());
     table.owner(bucket).unwrap()
 }
 

@@ -7,7 +7,7 @@ use crate::log::{Log, drain, join, raise, register, remove, request_id};
 
 #[test]
 fn a_retry_gets_the_first_answer_and_is_not_carried_out_again() {
-    let mut log = Log::of_two();
+    let mut log = Log::with_two();
     let (_, first) = log.apply_as(request_id(1), drain(1_003));
     let at = log.index;
     log.accept(crate::log::undrain(1_003));
@@ -19,7 +19,7 @@ fn a_retry_gets_the_first_answer_and_is_not_carried_out_again() {
 
 #[test]
 fn a_refusal_is_remembered_as_well() {
-    let mut log = Log::of_two();
+    let mut log = Log::with_two();
     let (_, first) = log.apply_as(request_id(1), drain(1_009));
     assert_eq!(first, Err(Rejection::UnknownNode(NodeId::new(1_009))));
     for uuid in 3..=7 {
@@ -32,7 +32,7 @@ fn a_refusal_is_remembered_as_well() {
 
 #[test]
 fn answers_are_remembered_for_ten_minutes_of_log_time() {
-    let mut log = Log::of_two();
+    let mut log = Log::with_two();
     let start = log.log_time_micros + 1;
     let _ = log.apply_as(request_id(1), register("digits", "v1", 1));
     log.accept(crate::log::delete_model("digits"));
@@ -49,7 +49,7 @@ fn answers_are_remembered_for_ten_minutes_of_log_time() {
 
 #[test]
 fn never_more_than_a_hundred_thousand_answers_are_remembered() {
-    let mut log = Log::of_two();
+    let mut log = Log::with_two();
     for number in 0..REMEMBERED_MAX as u128 + 3 {
         let _ = log.apply_as(request_id(number), raise(1));
     }
@@ -60,7 +60,7 @@ fn never_more_than_a_hundred_thousand_answers_are_remembered() {
 
 #[test]
 fn a_leader_with_an_earlier_log_time_does_not_keep_answers_longer() {
-    let mut log = Log::of_two();
+    let mut log = Log::with_two();
     log.log_time_micros = 2 * REMEMBERED_MICROS;
     let _ = log.apply_as(request_id(1), remove(9));
     log.log_time_micros = 5;

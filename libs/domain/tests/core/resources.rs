@@ -250,6 +250,6 @@ fn there_is_room_for_ten_thousand_and_an_end() {
     }
     assert!(matches!(log.refuse(put("ops", "x")), Rejection::LimitReached { .. }));
     let contacts = "Contact".parse().unwrap();
-    assert_eq!(log.state.resources.of_kind(&contacts).count(), RESOURCES_MAX);
-    assert_eq!(log.state.resources.of_kind(&"Contac".parse().unwrap()).count(), 0);
+    assert_eq!(log.state.resources.for_kind(&contacts).count(), RESOURCES_MAX);
+    assert_eq!(log.state.resources.for_kind(&"Contac".parse().unwrap()).count(), 0);
 }

@@ -25,7 +25,7 @@ fn cluster(members: u128, level: u32) -> (Log, Vec<u64>) {
     (log, ids)
 }
 
-fn of(home: u64, rewarded: &[u64]) -> Credits {
+fn credits_of(home: u64, rewarded: &[u64]) -> Credits {
     let rewarded = rewarded.iter().copied().collect();
     Credits {
         home: NodeId::new(home),
@@ -58,11 +58,12 @@ fn the_nearest_older_member_answers_for_a_removed_one_else_the_oldest() {
 #[test]
 fn only_the_successor_may_bring_rewards_of_a_removed_nodes_decisions() {
     let (mut log, ids) = cluster(3, 6);
-    let of_others = |log: &mut Log, node, home| log.refuse(credited(node, 1, vec![], vec![of(home, &[1])]));
+    let of_others =
+        |log: &mut Log, node, home| log.refuse(credited(node, 1, vec![], vec![credits_of(home, &[1])]));
     assert_eq!(of_others(&mut log, ids[0], ids[2]), Rejection::UnknownNode(NodeId::new(ids[2])));
     log.accept(remove(ids[2]));
     assert_eq!(of_others(&mut log, ids[0], ids[2]), Rejection::UnknownNode(NodeId::new(ids[2])));
-    log.accept(credited(ids[1], 1, vec![], vec![of(ids[1], &[5]), of(ids[2], &[1, 40])]));
+    log.accept(credited(ids[1], 1, vec![], vec![credits_of(ids[1], &[5]), credits_of(ids[2], &[1, 40])]));
     assert_eq!(log.state.rollouts.newest_credited(NodeId::new(ids[2])), Some(NEWEST));
     // The removed node may not report its own decisions, though it may not yet know of its removal.
     assert_eq!(of_others(&mut log, ids[2], ids[2]), Rejection::UnknownNode(NodeId::new(ids[2])));
@@ -75,10 +76,10 @@ fn each_delta_names_the_one_before_it_so_that_a_gap_in_the_history_is_seen() {
         [Event::Rollout(RolloutEvent::FeedbackRecorded { previous, .. })] => *previous,
         other => panic!("{other:?}"),
     };
-    assert_eq!(previous(log.accept(credited(ids[0], 1, vec![], vec![of(ids[0], &[1])]))), None);
+    assert_eq!(previous(log.accept(credited(ids[0], 1, vec![], vec![credits_of(ids[0], &[1])]))), None);
     let first = log.index;
     assert_eq!(previous(log.accept(feedback(ids[1], 1, vec![]))), None, "it names no decisions");
-    let second = log.accept(credited(ids[1], 2, vec![], vec![of(ids[1], &[1])]));
+    let second = log.accept(credited(ids[1], 2, vec![], vec![credits_of(ids[1], &[1])]));
     assert_eq!(previous(second), Some(LogIndex::new(first)));
     assert_eq!(log.state.rollouts.newest_delta(), Some(LogIndex::new(log.index)));
 }
@@ -89,11 +90,11 @@ fn how_far_a_removed_node_was_credited_is_known_or_told_to_be_unknown() {
     let credited_until = |log: &Log, home| log.state.rollouts.newest_credited(NodeId::new(home));
     log.accept(remove(ids[4]));
     assert_eq!((credited_until(&log, ids[4]), successor(&log, ids[4])), (None, None), "below level 6");
-    let needed = log.refuse(credited(ids[3], 1, vec![], vec![of(ids[3], &[1])]));
+    let needed = log.refuse(credited(ids[3], 1, vec![], vec![credits_of(ids[3], &[1])]));
     assert!(matches!(needed, Rejection::FeatureNotEnabled { .. }), "{needed:?}");
     log.accept(feedback(ids[3], 1, vec![]));
     log.accept(raise(6));
-    log.accept(credited(ids[2], 1, vec![], vec![of(ids[2], &[7])]));
+    log.accept(credited(ids[2], 1, vec![], vec![credits_of(ids[2], &[7])]));
     for removed in &ids[1..4] {
         log.accept(remove(*removed));
     }
@@ -106,9 +107,9 @@ fn a_delta_names_no_more_decisions_than_an_entry_may_hold() {
     let (mut log, ids) = cluster(1, 6);
     let apart = |count: u64| (0..count).map(|number| number * 1_000_000).collect::<Vec<_>>();
     let many = apart(CREDITS_PER_DELTA_MAX as u64 + 1);
-    let refused = log.refuse(credited(ids[0], 1, vec![], vec![of(ids[0], &many)]));
+    let refused = log.refuse(credited(ids[0], 1, vec![], vec![credits_of(ids[0], &many)]));
     assert!(matches!(refused, Rejection::LimitReached { limit: 131_072, .. }), "{refused:?}");
-    let largest = credited(ids[0], 1, vec![], vec![of(ids[0], &many[1..])]);
+    let largest = credited(ids[0], 1, vec![], vec![credits_of(ids[0], &many[1..])]);
     assert!(encode_command(&largest).len() < 600_000, "{} bytes", encode_command(&largest).len());
     log.accept(largest);
 }
@@ -125,7 +126,7 @@ fn the_history_shows_decisions_as_numbers_and_runs() {
 fn decisions_take_few_bytes_of_an_entry() {
     let bytes = |numbers: Vec<u64>| {
         let command = |credits| encode_command(&credited(1_000, 1, vec![], credits));
-        command(vec![of(1_000, &numbers)]).len() - command(vec![of(1_000, &[])]).len()
+        command(vec![credits_of(1_000, &numbers)]).len() - command(vec![credits_of(1_000, &[])]).len()
     };
     let mut scattered: Vec<u64> =
         (0..5_000_u64).map(|number| 72_000_000 + number.wrapping_mul(0x9e37_79b9) % 1_000_000).collect();
@@ -173,7 +174,7 @@ proptest! {
     #[test]
     fn decisions_are_read_as_they_were_written(numbers in prop::collection::btree_set(any::<u64>(), 0..50)) {
         let numbers: Vec<u64> = numbers.into_iter().collect();
-        let command = credited(1_000, 1, vec![], vec![of(1_000, &numbers)]);
+        let command = credited(1_000, 1, vec![], vec![credits_of(1_000, &numbers)]);
         prop_assert_eq!(decode_command(&encode_command(&command)), Ok(command));
     }
 }

@@ -61,9 +61,10 @@ impl RowInfluence {
             let data_type = beside_itself.data_type;
             match largest_difference(data_type, &one, &other) {
                 Some(0.0) => Self::Absent,
-                Some(difference) => {
-                    Self::of_part(data_type, difference / largest_number(data_type, &one).unwrap_or_default())
-                }
+                Some(difference) => Self::from_part(
+                    data_type,
+                    difference / largest_number(data_type, &one).unwrap_or_default(),
+                ),
                 None => Self::Gross,
             }
         };
@@ -71,7 +72,7 @@ impl RowInfluence {
     }
 
     /// Influence that changes numbers by this part of the largest one.
-    fn of_part(data_type: DataType, part: f64) -> Self {
+    fn from_part(data_type: DataType, part: f64) -> Self {
         match part {
             part if part <= rounding_max(data_type) => Self::Absent,
             part if part <= SLIGHT_MAX => Self::Slight(part),
@@ -165,7 +166,7 @@ fn rounding_max(data_type: DataType) -> f64 {
 
 /// Largest magnitude among the finite numbers; `None` if there are none.
 fn largest_number(data_type: DataType, raw: &Bytes) -> Option<f64> {
-    let elements = Elements::of(data_type, raw);
+    let elements = Elements::new(data_type, raw);
     let numbers = elements.iter().filter_map(|element| float(data_type, element));
     numbers.filter(|number| number.is_finite()).map(f64::abs).reduce(f64::max)
 }
@@ -175,8 +176,8 @@ fn largest_difference(data_type: DataType, one: &Bytes, other: &Bytes) -> Option
     if one == other {
         return Some(0.0);
     }
-    let one = Elements::of(data_type, one);
-    let other = Elements::of(data_type, other);
+    let one = Elements::new(data_type, one);
+    let other = Elements::new(data_type, other);
     let mut largest = 0.0;
     for (one, other) in one.iter().zip(other.iter()).filter(|(one, other)| one != other) {
         let one = float(data_type, one)?;

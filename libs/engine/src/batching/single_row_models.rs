@@ -46,7 +46,7 @@ impl RowBatching {
         request: &Arc<CheckedRequest>,
         run: impl Fn(&Arc<CheckedRequest>) -> Result<Vec<OutputColumn>, InferError>,
     ) -> Result<Vec<OutputColumn>, InferError> {
-        let Some(rows) = Rows::of(inputs, request) else { return run(request) };
+        let Some(rows) = Rows::new(inputs, request) else { return run(request) };
         let mut finding = self.0.lock();
         let known = *finding;
         let fewer = || InferError::InvalidArgument("these rows must run one by one".to_owned());
@@ -78,7 +78,7 @@ struct Rows {
 
 impl Rows {
     /// Returns `None` if the request has a single row, or cannot be divided.
-    fn of(specs: &[TensorSpec], request: &CheckedRequest) -> Option<Self> {
+    fn new(specs: &[TensorSpec], request: &CheckedRequest) -> Option<Self> {
         let column = |(spec, input): (&TensorSpec, &CheckedInput)| {
             let InputData::Raw(raw) = &input.data else { return None };
             Some(OutputColumn {
@@ -229,7 +229,7 @@ mod tests {
         let spec =
             TensorSpec { name: "x".into(), data_type: DataType::Bytes, shape: vec![-1, 2], optional: false };
         let request = CheckedRequest { inputs: vec![input], ..Arc::into_inner(request(&[])).unwrap() };
-        let second = Rows::of(&[spec], &request).unwrap().one(1);
+        let second = Rows::new(&[spec], &request).unwrap().one(1);
         let InputData::Raw(raw) = &second.inputs[0].data else { panic!("raw is expected") };
         assert_eq!((&second.inputs[0].shape[..], &raw[..]), (&[1, 2][..], &b"\x03\0\0\0ccc\x01\0\0\0d"[..]));
     }

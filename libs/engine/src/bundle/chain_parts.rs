@@ -42,7 +42,7 @@ impl ChainPart {
 
 /// Returns at least two parts, or none if the path is no chain. Blocking.
 pub(crate) fn chain_parts(path: &Path) -> Result<Vec<ChainPart>, BundleError> {
-    let steps = steps::of_folder(path, &IgnoreRules::of(path)?)?.unwrap_or_default();
+    let steps = steps::of_folder(path, &IgnoreRules::new(path)?)?.unwrap_or_default();
     let mut parts = Vec::<ChainPart>::new();
     for step in steps {
         match (step, parts.last_mut()) {

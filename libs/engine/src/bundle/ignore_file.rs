@@ -17,7 +17,7 @@ pub(crate) struct IgnoreRules(Vec<Pattern>);
 
 impl IgnoreRules {
     /// The rules of a folder. They also leave out their own file. Blocking.
-    pub(crate) fn of(folder: &Path) -> Result<Self, BundleError> {
+    pub(crate) fn new(folder: &Path) -> Result<Self, BundleError> {
         let file = folder.join(IGNORE_FILE);
         if !file.is_file() {
             return Ok(Self::default());

@@ -40,7 +40,7 @@ impl ModelKind {
     ///
     /// # Errors
     /// The path cannot be read, or is a bundle, which must be unpacked first.
-    pub fn of(path: &Path) -> Result<Self, BundleError> {
+    pub fn new(path: &Path) -> Result<Self, BundleError> {
         if path.is_file() && is_bundle(path)? {
             return Err(BundleError::NoModel("the model is packed; unpack it first".to_owned()));
         }
@@ -49,7 +49,7 @@ impl ModelKind {
             return Ok(Self::Chain { needs_python: parts.iter().any(ChainPart::is_pickles) });
         }
         // Folders for texts may also have pickles, with the settings of the training.
-        Ok(match PythonForm::of(path)? {
+        Ok(match PythonForm::new(path)? {
             Some(PythonForm::Code | PythonForm::MlFlow | PythonForm::Steps(_)) => Self::Python,
             _ if text_files::is_text_model(path) => Self::Text,
             Some(_) => Self::Python,
@@ -61,7 +61,7 @@ impl ModelKind {
         })
     }
 
-    /// Like [`Self::of`], but reads an XGBoost or LightGBM file to find out whether it runs without Python. A damaged
+    /// Like [`Self::new`], but reads an XGBoost or LightGBM file to find out whether it runs without Python. A damaged
     /// file counts as [`Self::Trees`], which refuses it, unless other files come with it, because those may be code.
     /// `registered` is the signature of a stored version. Blocking.
     pub fn running(
@@ -69,7 +69,7 @@ impl ModelKind {
         registered: Option<&Signature>,
         has_tree_engine: bool,
     ) -> Result<Self, BundleError> {
-        let kind = Self::of(path)?;
+        let kind = Self::new(path)?;
         let booster = (kind == Self::Python).then(|| native::open_booster(path, registered, has_tree_engine));
         Ok(match booster.flatten() {
             Some(Ok(_)) => Self::Trees,

@@ -16,7 +16,7 @@ pub enum LeftOut {
 
 impl LeftOut {
     /// Blocking.
-    pub(super) fn of(folder: &Path) -> Option<Self> {
+    pub(super) fn new(folder: &Path) -> Option<Self> {
         let has_file = |name: &str| folder.join(name).is_file();
         if has_file("LOCK") && OF_A_NODE.into_iter().any(has_file) {
             return Some(Self::DataDirectory);

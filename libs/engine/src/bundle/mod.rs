@@ -205,7 +205,7 @@ fn folder_of(file: &Path) -> &Path {
 /// Returns `model.onnx` or, if it is missing, the only file of the folder that ends in `.onnx`.
 fn model_in(folder: &Path) -> Result<PathBuf, BundleError> {
     let usual = folder.join(MODEL);
-    if IgnoreRules::of(folder)?.keeps(folder, &usual) {
+    if IgnoreRules::new(folder)?.keeps(folder, &usual) {
         return Ok(usual);
     }
     let models = files_with_extension(folder, "onnx")?;
@@ -253,7 +253,7 @@ fn what_is_there(folder: &Path) -> String {
 
 /// Explains how to push the first file of PyTorch or Keras in a folder or its subfolders.
 fn network_advice(folder: &Path) -> Option<String> {
-    let ignored = IgnoreRules::of(folder).ok()?;
+    let ignored = IgnoreRules::new(folder).ok()?;
     let files = python_files(folder, FolderKind::Project(&ignored)).ok()?.files;
     files.into_iter().find_map(|(name, file)| {
         let head = python_form::head(&file, HEAD_BYTES as u64).ok()?;
@@ -272,7 +272,7 @@ fn golden_in(folder: &Path) -> Result<Vec<PathBuf>, BundleError> {
         return Ok(Vec::new());
     }
     let mut samples = files_with_extension(&golden, "json")?;
-    let ignored = IgnoreRules::of(folder)?;
+    let ignored = IgnoreRules::new(folder)?;
     samples.retain(|sample| ignored.keeps(folder, sample));
     if samples.len() > GOLDEN_SAMPLES_MAX {
         return Err(BundleError::TooMany { what: "golden samples", limit: GOLDEN_SAMPLES_MAX });
@@ -289,7 +289,7 @@ fn files_with_extension(folder: &Path, extension: &str) -> Result<Vec<PathBuf>, 
 /// The files at the top of a folder that its `.starlingignore` does not leave out, sorted by name.
 fn files_in(folder: &Path) -> Result<Vec<PathBuf>, BundleError> {
     let read = |error| BundleError::io(folder, error);
-    let ignored = IgnoreRules::of(folder)?;
+    let ignored = IgnoreRules::new(folder)?;
     let mut files = Vec::new();
     for entry in std::fs::read_dir(folder).map_err(read)? {
         files.extend(Some(entry.map_err(read)?.path()).filter(|path| ignored.keeps(folder, path)));

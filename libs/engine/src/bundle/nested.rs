@@ -21,13 +21,13 @@ pub struct NestedFile {
 pub fn nested_files(path: &Path) -> Result<Vec<NestedFile>, BundleError> {
     let has_tensors_at_top = path.is_dir() && has_only_tensors(path);
     let has_none = path.is_dir()
-        && (has_tensors_at_top || matches!(ModelKind::of(path), Ok(ModelKind::Onnx)))
+        && (has_tensors_at_top || matches!(ModelKind::new(path), Ok(ModelKind::Onnx)))
         && matches!(ModelFiles::at(path), Err(BundleError::NothingAtTop(_)));
     if !has_none {
         return Ok(Vec::new());
     }
     let mut found = Vec::new();
-    for (name, file) in python_files(path, FolderKind::Project(&IgnoreRules::of(path)?))?.files {
+    for (name, file) in python_files(path, FolderKind::Project(&IgnoreRules::new(path)?))?.files {
         if !name.split('/').any(|part| part.starts_with('.')) && library_of_any(&file)?.is_some() {
             let size_bytes = file.metadata().map_err(|error| BundleError::io(&file, error))?.len();
             found.push(NestedFile {
@@ -48,5 +48,5 @@ pub fn nested_files(path: &Path) -> Result<Vec<NestedFile>, BundleError> {
 fn has_only_tensors(folder: &Path) -> bool {
     let saved = saved_files(folder).unwrap_or_default();
     matches!(saved.first(), Some(PythonForm::File(_, file)) if holds_tensors(file))
-        && matches!(PythonForm::of(folder), Ok(Some(PythonForm::File(..))) | Err(_))
+        && matches!(PythonForm::new(folder), Ok(Some(PythonForm::File(..))) | Err(_))
 }

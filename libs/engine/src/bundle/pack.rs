@@ -33,31 +33,31 @@ impl Contents {
     ///
     /// # Errors
     /// Fails like [`ModelFiles::at`], and if two golden samples have the same name.
-    pub fn of(path: &Path, golden: &[PathBuf]) -> Result<Self, BundleError> {
-        Self::of_kind(ModelKind::of(path)?, path, golden)
+    pub fn new(path: &Path, golden: &[PathBuf]) -> Result<Self, BundleError> {
+        Self::from_kind(ModelKind::new(path)?, path, golden)
     }
 
-    /// Like [`Self::of`], for a folder that the user declares to be a text model, whatever its architecture is.
-    pub fn of_text_model(path: &Path, golden: &[PathBuf]) -> Result<Self, BundleError> {
-        let kind = ModelKind::of(path)?;
+    /// Like [`Self::new`], for a folder that the user declares to be a text model, whatever its architecture is.
+    pub fn from_text_model(path: &Path, golden: &[PathBuf]) -> Result<Self, BundleError> {
+        let kind = ModelKind::new(path)?;
         let is_text = kind == ModelKind::Onnx && has_text_config(path);
-        Self::of_kind(if is_text { ModelKind::Text } else { kind }, path, golden)
+        Self::from_kind(if is_text { ModelKind::Text } else { kind }, path, golden)
     }
 
-    /// Like [`Self::of`], for pickles whose order an option will state.
-    pub fn of_steps(path: &Path, golden: &[PathBuf]) -> Result<Self, BundleError> {
-        Ok(Self { is_saved_by_python: true, ..Self::of_kind(ModelKind::Python, path, golden)? })
+    /// Like [`Self::new`], for pickles whose order an option will state.
+    pub fn from_steps(path: &Path, golden: &[PathBuf]) -> Result<Self, BundleError> {
+        Ok(Self { is_saved_by_python: true, ..Self::from_kind(ModelKind::Python, path, golden)? })
     }
 
     /// The files of a text model that is a step, by their names in its folder. Code and golden samples are left out.
-    pub fn of_text_step(path: &Path) -> Result<BTreeMap<String, PathBuf>, BundleError> {
-        let mut files = Self::of_kind(ModelKind::Text, path, &[])?.members;
+    pub fn text_step_files(path: &Path) -> Result<BTreeMap<String, PathBuf>, BundleError> {
+        let mut files = Self::from_kind(ModelKind::Text, path, &[])?.members;
         files.retain(|name, _| !Path::new(name).starts_with(GOLDEN_FOLDER));
         Ok(files)
     }
 
-    fn of_kind(kind: ModelKind, path: &Path, golden: &[PathBuf]) -> Result<Self, BundleError> {
-        let ignored = IgnoreRules::of(path)?;
+    fn from_kind(kind: ModelKind, path: &Path, golden: &[PathBuf]) -> Result<Self, BundleError> {
+        let ignored = IgnoreRules::new(path)?;
         let mut left_out = BTreeMap::new();
         let (model, mut members, own_golden) = match kind {
             ModelKind::Onnx => {
@@ -65,7 +65,7 @@ impl Contents {
                 let mut members = members_of_graph(&files)?;
                 let has_options = native::requested_engine(path).is_some()
                     || naming::option(path) != Ok(None)
-                    || OutputMap::of(path, None) != Ok(None)
+                    || OutputMap::new(path, None) != Ok(None)
                     || !crate::output_classes::declared(path).is_ok_and(|classes| classes.is_empty());
                 let options = has_options.then(|| path.join(super::OPTIONS_FILE));
                 members.extend(options.map(|file| (super::OPTIONS_FILE.to_owned(), file)));
@@ -116,7 +116,7 @@ impl Contents {
             return Err(BundleError::TooMany { what: "golden samples", limit: GOLDEN_SAMPLES_MAX });
         }
         let is_saved_by_python =
-            kind.needs_python() && !matches!(PythonForm::of(path), Ok(Some(PythonForm::Code)));
+            kind.needs_python() && !matches!(PythonForm::new(path), Ok(Some(PythonForm::Code)));
         Ok(Self { model, members, left_out, is_saved_by_python })
     }
 

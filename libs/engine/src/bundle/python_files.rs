@@ -30,7 +30,7 @@ pub(crate) struct Listing {
 /// # Errors
 /// There are too many files, or something that is neither a file nor a folder.
 pub(crate) fn python_files(folder: &Path, kind: FolderKind<'_>) -> Result<Listing, BundleError> {
-    let itself = if matches!(kind, FolderKind::Project(_)) { LeftOut::of(folder) } else { None };
+    let itself = if matches!(kind, FolderKind::Project(_)) { LeftOut::new(folder) } else { None };
     let move_out = |what: LeftOut| {
         BundleError::NoModel(format!("the folder is {what}; move the model into a folder of its own"))
     };
@@ -59,7 +59,7 @@ fn list(folder: &Path, kind: FolderKind<'_>) -> Result<Listing, BundleError> {
                 if ignored.leaves_out(Path::new(&name), is_folder) {
                     continue;
                 }
-                if let Some(what) = is_folder.then(|| LeftOut::of(&entry.path())).flatten() {
+                if let Some(what) = is_folder.then(|| LeftOut::new(&entry.path())).flatten() {
                     listing.left_out.insert(format!("{name}/"), what);
                     continue;
                 }

@@ -50,12 +50,12 @@ impl Library {
 
 impl PythonForm {
     /// Returns `None` if the file or folder is no model of Python. Blocking.
-    pub(crate) fn of(path: &Path) -> Result<Option<Self>, BundleError> {
+    pub(crate) fn new(path: &Path) -> Result<Option<Self>, BundleError> {
         if !path.is_dir() {
             let library = library_of_any(path)?;
             return Ok(library.map(|library| Self::File(library, path.to_owned())));
         }
-        let ignored = IgnoreRules::of(path)?;
+        let ignored = IgnoreRules::new(path)?;
         if let Some(steps) = steps::of_folder(path, &ignored)? {
             let saved = Vec::from_iter(steps.into_iter().filter_map(ListedStep::into_saved));
             return Ok((!saved.is_empty()).then_some(Self::Steps(saved)));
@@ -80,13 +80,13 @@ impl PythonForm {
 
 /// Whether the model of a folder is one saved file, or several as steps. Blocking.
 pub fn has_saved_model(folder: &Path) -> bool {
-    matches!(PythonForm::of(folder), Ok(Some(PythonForm::File(..) | PythonForm::Steps(_))))
+    matches!(PythonForm::new(folder), Ok(Some(PythonForm::File(..) | PythonForm::Steps(_))))
 }
 
 /// Tells of a `model.py` in the folder that looks like a model, and is none. `None` if there is none. Blocking.
 pub fn unused_code(folder: &Path) -> Option<&'static str> {
     let code = folder.join(CODE);
-    let ignored = IgnoreRules::of(folder).unwrap_or_default();
+    let ignored = IgnoreRules::new(folder).unwrap_or_default();
     let is_unused = ignored.keeps(folder, &folder.join(MODEL))
         && ignored.keeps(folder, &code)
         && has_predict(&code).unwrap_or(false);
@@ -240,13 +240,13 @@ mod tests {
 
     /// The kind of a folder with these files.
     fn kind(files: &[(&str, &str)]) -> Result<ModelKind, String> {
-        ModelKind::of(folder_with(files).path()).map_err(|error| error.to_string())
+        ModelKind::new(folder_with(files).path()).map_err(|error| error.to_string())
     }
 
     #[test]
     fn code_that_mlflow_has_logged_is_loaded_by_mlflow() {
         let folder = folder_with(&[("MLmodel", OF_MLFLOW), ("model.py", "set_model(Churn())\n")]);
-        assert_eq!(PythonForm::of(folder.path()).unwrap(), Some(PythonForm::MlFlow));
+        assert_eq!(PythonForm::new(folder.path()).unwrap(), Some(PythonForm::MlFlow));
     }
 
     #[test]
@@ -299,7 +299,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(file.path(), header.as_bytes()).unwrap();
         assert_eq!(
-            ModelKind::of(file.path()).unwrap_err().to_string(),
+            ModelKind::new(file.path()).unwrap_err().to_string(),
             "the model is packed; unpack it first"
         );
     }

@@ -186,7 +186,7 @@ mod tests {
         }
         let options = steps.map_or_else(|| json!({}), |steps| json!({ "steps": steps }));
         std::fs::write(folder.join(OPTIONS_FILE), options.to_string()).unwrap();
-        match PythonForm::of(&folder) {
+        match PythonForm::new(&folder) {
             Ok(Some(PythonForm::Steps(steps))) => Ok(json!(steps)),
             other => Err(other.unwrap_err().to_string()),
         }

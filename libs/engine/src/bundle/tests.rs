@@ -22,7 +22,7 @@ fn copied_folder() -> tempfile::TempDir {
 
 fn packed(path: &Path, golden: &[PathBuf]) -> Vec<u8> {
     let mut tar = Vec::new();
-    Contents::of(path, golden).unwrap().write(&mut tar).unwrap();
+    Contents::new(path, golden).unwrap().write(&mut tar).unwrap();
     tar
 }
 
@@ -94,11 +94,11 @@ fn a_python_model_is_packed_whole_without_what_tools_leave_beside_it() {
     let names: Vec<String> =
         python_files(target.path(), FolderKind::Stored).unwrap().files.into_keys().collect();
     assert_eq!(names, ["golden/one.json", "model.py", "weights/a.bin"]);
-    assert_eq!(ModelKind::of(target.path()).unwrap(), ModelKind::Python);
+    assert_eq!(ModelKind::new(target.path()).unwrap(), ModelKind::Python);
 
     symlink("nowhere", source.path().join("data")).unwrap();
     assert_eq!(
-        refusal(Contents::of(source.path(), &[])),
+        refusal(Contents::new(source.path(), &[])),
         "'data' may not be in a bundle: it is no file; if the model does not need it, add the line `/data` to .starlingignore"
     );
 }
@@ -121,11 +121,11 @@ fn data_directories_and_environments_leave_a_project_and_stay_in_a_stored_versio
     let project = folder_with(&[&kept[..], &others].concat());
     assert_eq!(python_files(project.path(), FolderKind::Stored).unwrap().files.len(), 9);
     symlink("d", project.path().join("linked")).unwrap();
-    let contents = Contents::of(project.path(), &[]).unwrap();
+    let contents = Contents::new(project.path(), &[]).unwrap();
     assert_eq!(Vec::from_iter(contents.files().keys()), kept);
     assert_eq!(Vec::from_iter(contents.left_out().keys()), ["a/b/", "c/", "d/", "e/", "linked/"]);
     let itself = folder_with(&["LOCK", "non-voting.json", "model.py"]);
-    assert!(refusal(Contents::of(itself.path(), &[])).starts_with("the folder is a node's data directory"));
+    assert!(refusal(Contents::new(itself.path(), &[])).starts_with("the folder is a node's data directory"));
 }
 
 #[test]
@@ -151,22 +151,22 @@ fn a_file_of_a_library_keeps_its_name_beside_samples() {
     let sample = source.path().join("one.json");
     fs::write(&file, b"{L\0\0\0\0\0\0\0\x07learner").unwrap();
     fs::write(&sample, "{}").unwrap();
-    assert_eq!(Contents::of(&file, &[]).unwrap().single_file(), Some(file.as_path()));
+    assert_eq!(Contents::new(&file, &[]).unwrap().single_file(), Some(file.as_path()));
     let bundle = tempfile::NamedTempFile::new().unwrap();
     fs::write(bundle.path(), packed(&file, &[sample])).unwrap();
     let target = tempfile::tempdir().unwrap();
     unpack(bundle.path(), target.path()).unwrap();
     assert!(target.path().join("golden/one.json").is_file());
     let expected = PythonForm::File(Library::XgBoost, target.path().join("fraud.ubj"));
-    assert_eq!(PythonForm::of(target.path()).unwrap(), Some(expected));
+    assert_eq!(PythonForm::new(target.path()).unwrap(), Some(expected));
 }
 
 #[test]
 fn a_file_that_is_whole_in_itself_stays_a_file_unless_samples_come_along() {
     let sample = tempfile::NamedTempFile::new().unwrap();
-    let alone = Contents::of(&model_file("matmul"), &[]).unwrap();
+    let alone = Contents::new(&model_file("matmul"), &[]).unwrap();
     assert_eq!(alone.single_file(), Some(model_file("matmul").as_path()));
-    let with_sample = Contents::of(&model_file("matmul"), &[sample.path().to_owned()]).unwrap();
+    let with_sample = Contents::new(&model_file("matmul"), &[sample.path().to_owned()]).unwrap();
     assert_eq!(with_sample.single_file(), None);
 }
 
@@ -179,7 +179,7 @@ fn data_that_points_out_of_the_folder_is_refused_before_the_runtime_reads_it() {
         let error = inspect(&model_file(name)).unwrap_err().to_string();
         assert_eq!(error, format!("tensor 'w' keeps its data in the file '{location}', {reason}"));
         // The sender refuses the model as well.
-        assert_eq!(refusal(Contents::of(&model_file(name), &[])), error);
+        assert_eq!(refusal(Contents::new(&model_file(name), &[])), error);
     }
     let hidden = inspect(&model_file("external_in_branch")).unwrap_err().to_string();
     assert_eq!(hidden, "tensor 'hidden' keeps its data in the file '/etc/passwd', which is an absolute path");
@@ -226,7 +226,7 @@ fn a_model_of_links_into_the_cache_of_hugging_face_is_as_good_as_a_copy() {
     let elsewhere = tempfile::NamedTempFile::new().unwrap();
     fs::remove_file(snapshot.join("weights/w.bin")).unwrap();
     symlink(elsewhere.path(), snapshot.join("weights/w.bin")).unwrap();
-    let reason = refusal(Contents::of(&snapshot.join("model.onnx"), &[]));
+    let reason = refusal(Contents::new(&snapshot.join("model.onnx"), &[]));
     assert!(reason.contains("a link to somewhere outside the folder of the model"), "{reason}");
 }
 
@@ -243,7 +243,7 @@ fn data_that_is_missing_is_named() {
     let folder = copied_folder();
     fs::remove_file(folder.path().join("weights/w.bin")).unwrap();
     assert_eq!(
-        refusal(Contents::of(&folder.path().join("model.onnx"), &[])),
+        refusal(Contents::new(&folder.path().join("model.onnx"), &[])),
         "tensor 'w' keeps its data in the file 'weights/w.bin', which is not in the folder of the model: 'weights/w.bin' is missing"
     );
     let alone = inspect(&model_file("external/model")).unwrap_err().to_string();
@@ -509,7 +509,7 @@ fn a_folder_with_a_network_gets_advice_and_is_still_searched() {
 fn a_pickle_with_a_tensor_is_the_model_only_if_there_is_no_other() {
     let at_top = |other: (&str, &[u8])| {
         let folder = project_with(&[("net.pkl", PICKLE_WITH_TENSOR), other]);
-        match PythonForm::of(folder.path()).unwrap() {
+        match PythonForm::new(folder.path()).unwrap() {
             Some(PythonForm::File(_, file)) => file.file_name().unwrap().to_string_lossy().into_owned(),
             _ => String::new(),
         }

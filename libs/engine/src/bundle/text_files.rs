@@ -74,7 +74,7 @@ impl TextFiles {
     /// # Errors
     /// A file is a link that leads out of the folder, or is not all there, or there are no weights.
     pub(crate) fn at(path: &Path) -> Result<Self, BundleError> {
-        let Some(TextFolder { folder, encoder, graph }) = TextFolder::of(path) else {
+        let Some(TextFolder { folder, encoder, graph }) = TextFolder::new(path) else {
             return Err(BundleError::NoModel("a model that reads texts is a folder".to_owned()));
         };
         let graph = graph.map(|graph| ModelFiles::beside(&graph)).transpose()?;
@@ -132,9 +132,9 @@ impl TextFiles {
 
 /// Whether the path is a model that reads texts: its folder, or a graph in the folder `onnx` of it. Blocking.
 pub(super) fn is_text_model(path: &Path) -> bool {
-    let Some(TextFolder { folder, encoder, graph }) = TextFolder::of(path) else { return false };
+    let Some(TextFolder { folder, encoder, graph }) = TextFolder::new(path) else { return false };
     let Some(config) = json_if_valid::<Config>(&encoder.join(CONFIG)) else { return false };
-    let ignored = IgnoreRules::of(&folder).unwrap_or_default();
+    let ignored = IgnoreRules::new(&folder).unwrap_or_default();
     let has = |names: &[&str]| names.iter().any(|name| ignored.keeps(&folder, &encoder.join(name)));
     let found = Found {
         graph: graph.is_some(),
@@ -149,7 +149,7 @@ pub(super) fn is_text_model(path: &Path) -> bool {
 
 /// Whether the path leads to a folder with a `config.json`, which a text model needs. Blocking.
 pub(super) fn has_text_config(path: &Path) -> bool {
-    TextFolder::of(path).is_some_and(|folder| folder.encoder.join(CONFIG).is_file())
+    TextFolder::new(path).is_some_and(|folder| folder.encoder.join(CONFIG).is_file())
 }
 
 /// Returns the class of the first module of sentence-transformers, unless it is a transformer. Blocking.
@@ -171,10 +171,10 @@ struct TextFolder {
 impl TextFolder {
     /// Returns `None` for a file that is not in a folder `onnx`. It is served as it is, whatever lies beside
     /// it.
-    fn of(path: &Path) -> Option<Self> {
+    fn new(path: &Path) -> Option<Self> {
         let (folder, graph) = if path.is_dir() {
             let graphs = [path.join(MODEL), path.join(GRAPHS_FOLDER).join(MODEL)];
-            let ignored = IgnoreRules::of(path).unwrap_or_default();
+            let ignored = IgnoreRules::new(path).unwrap_or_default();
             (path.to_owned(), graphs.into_iter().find(|graph| ignored.keeps(path, graph)))
         } else {
             let graph = std::path::absolute(path).ok()?;

@@ -76,9 +76,9 @@ fn try_all<E>(
         let others = inputs - members;
         for (is_member, factor) in coalition.iter().zip(factors) {
             values[*factor] += if is_member {
-                worth * shares.of(members, others)
+                worth * shares.get(members, others)
             } else {
-                -worth * shares.of(others, members)
+                -worth * shares.get(others, members)
             };
         }
     }

@@ -18,7 +18,7 @@ pub(super) struct Columns {
 }
 
 impl Columns {
-    pub(super) fn of(
+    pub(super) fn new(
         signature: &Signature,
         background: &InputRows,
         groups: &Groups,
@@ -58,7 +58,7 @@ impl Columns {
             }
         }
         if let Some(unknown) = unknown.first() {
-            let ungrouped = Self::of(signature, background, &Groups::new())?;
+            let ungrouped = Self::new(signature, background, &Groups::new())?;
             return Err(ExplainerError::Groups(format!(
                 "'{unknown}' is no input with a factor; these are: {}",
                 ungrouped.names.join(", ")

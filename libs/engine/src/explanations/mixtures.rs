@@ -200,7 +200,7 @@ impl Mixtures<'_, '_> {
             (self.runner.run)(CheckedRequest { wanted: Some(vec![self.output]), ..request })?;
         let data_type = self.signature.outputs[self.output].data_type;
         let raw = response.raw_output_contents.first().cloned().unwrap_or_default();
-        let elements = Elements::of(data_type, &raw);
+        let elements = Elements::new(data_type, &raw);
         let values: Vec<f64> = elements.iter().filter_map(|element| float(data_type, element)).collect();
         if values.is_empty() {
             return Err(self.wrong_length(0, rows));

@@ -201,13 +201,13 @@ impl Explainer {
         background: Background,
         options: &FactorOptions,
     ) -> Result<Self, ExplainerError> {
-        let kind = ModelKind::of(path).map_err(|error| ExplainerError::Model(error.to_string()))?;
+        let kind = ModelKind::new(path).map_err(|error| ExplainerError::Model(error.to_string()))?;
         let first_kind = chain_parts(path).unwrap_or_default().first().map_or(kind, |part| part.kind);
         if first_kind == ModelKind::Text {
             return Err(ExplainerError::Texts);
         }
         if kind == ModelKind::Remote {
-            let link = RemoteLink::of_version(runtime, path);
+            let link = RemoteLink::from_version(runtime, path);
             link.and_then(|link| link.check_repeatable()).map_err(|why| ExplainerError::Model(why.into()))?;
         }
         let choice = match &options.output {
@@ -236,7 +236,7 @@ impl Explainer {
         let classes = Some(of_columns(classes, name).to_vec()).filter(|classes| !classes.is_empty());
         let class = if choice.class.is_none() { options.class.clone() } else { None };
         let Background(background) = background;
-        let columns = Columns::of(signature, &background, &options.groups)?;
+        let columns = Columns::new(signature, &background, &options.groups)?;
         let trees = if kind.is_chain() {
             None
         } else {

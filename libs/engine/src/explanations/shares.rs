@@ -26,7 +26,7 @@ impl ShapleyWeights {
 
     /// Weight of a coalition for each of its `members`, where `others` are not in it. The weight against each of
     /// the others is the same with both numbers exchanged. 0 if nobody is a member.
-    pub(super) fn of(&self, members: usize, others: usize) -> f64 {
+    pub(super) fn get(&self, members: usize, others: usize) -> f64 {
         self.table[members * self.side + others]
     }
 }
@@ -42,8 +42,8 @@ mod tests {
         for (members, others, expected) in
             [(1, 0, 1.0), (4, 0, 0.25), (1, 1, 0.5), (2, 2, 1.0 / 12.0), (1, 3, 0.25), (3, 1, 1.0 / 12.0)]
         {
-            assert!((shares.of(members, others) - expected).abs() < 1e-15, "{members} and {others}");
+            assert!((shares.get(members, others) - expected).abs() < 1e-15, "{members} and {others}");
         }
-        assert_eq!(shares.of(0, 4), 0.0);
+        assert_eq!(shares.get(0, 4), 0.0);
     }
 }

@@ -29,7 +29,7 @@ impl Background {
     pub const ROWS_MAX: usize = 100;
 
     /// Like [`Self::new`], for the inputs of a request with raw contents, which may have gaps in every type.
-    pub fn of_request(
+    pub fn from_request(
         signature: &Signature,
         rules: &InputRules,
         rows: ModelInferRequest,

@@ -243,7 +243,7 @@ fn groups_name_inputs_and_their_elements() {
     let columns = |groups: &[(&str, &[&str])]| {
         let members = |members: &[&str]| members.iter().map(|member| (*member).to_owned()).collect();
         let groups = groups.iter().map(|(group, names)| ((*group).to_owned(), members(names))).collect();
-        Columns::of(&signature(), &background, &groups)
+        Columns::new(&signature(), &background, &groups)
     };
     for (groups, names, factors) in [
         (&[][..], &["x[1]", "x[2]", "zip"][..], [0, 1, 2]),

@@ -49,8 +49,8 @@ pub(super) fn compare(sample: &GoldenSample, answer: &ModelInferResponse) -> Res
 
 fn compare_elements(sample: &GoldenSample, expected: &ExpectedOutput, got: &Bytes) -> Result<(), Mismatch> {
     let data_type = expected.data_type;
-    let expected_elements = Elements::of(data_type, &expected.raw);
-    let got_elements = Elements::of(data_type, got);
+    let expected_elements = Elements::new(data_type, &expected.raw);
+    let got_elements = Elements::new(data_type, got);
     let mut differing = 0;
     let mut worst = None;
     for (index, (wanted, have)) in expected_elements.iter().zip(got_elements.iter()).enumerate() {

@@ -41,7 +41,7 @@ pub(crate) fn read_booster(path: &Path) -> Option<Booster> {
 
 impl BoosterFile {
     pub(super) fn at(path: &Path) -> Option<Self> {
-        match PythonForm::of(path).ok()?? {
+        match PythonForm::new(path).ok()?? {
             PythonForm::File(Library::XgBoost, file) => Some(Self { file, is_xgboost: true }),
             PythonForm::File(Library::LightGbm, file) => Some(Self { file, is_xgboost: false }),
             _ => None,
@@ -126,7 +126,7 @@ impl BoosterFile {
         }
         let entries = std::fs::read_dir(path).and_then(Iterator::collect::<std::io::Result<Vec<_>>>);
         let entries = entries.map_err(|error| unsupported(format!("its folder cannot be read: {error}")))?;
-        let ignored = IgnoreRules::of(path).map_err(|error| unsupported(error.to_string()))?;
+        let ignored = IgnoreRules::new(path).map_err(|error| unsupported(error.to_string()))?;
         let kept =
             entries.iter().filter(|it| !ignored.leaves_out(it.file_name().as_ref(), it.path().is_dir()));
         let files = kept.map(std::fs::DirEntry::path);

@@ -49,7 +49,7 @@ pub(crate) fn open(runtime: &EngineContext, path: &Path, options: &SessionOption
     let in_python = |reason: Option<String>| {
         Ok(Opened::Python(Box::new(PythonSession::open(runtime, path, options)?), reason))
     };
-    let is_code = matches!(PythonForm::of(path), Ok(Some(PythonForm::Code)));
+    let is_code = matches!(PythonForm::new(path), Ok(Some(PythonForm::Code)));
     if let Err(reason) = check_is_wanted(path, runtime.has_tree_engine) {
         return in_python((!is_code).then(|| reason.to_string()));
     }
@@ -126,7 +126,7 @@ fn compile(python: &mut PythonSession, export: &Export, stop: &RunStop) -> Resul
         .description
         .input_rules
         .is_sample_made_up
-        .then(|| typical_row::of(&declared.inputs, &sample, &probes));
+        .then(|| typical_row::build(&declared.inputs, &sample, &probes));
     let is_accepted = |row: &Vec<Bytes>| {
         let mut request = python.sample();
         request.inputs.iter_mut().zip(row).for_each(|(input, raw)| input.data = InputData::Raw(raw.clone()));

@@ -170,8 +170,8 @@ pub(super) fn open_compiled(runtime: &EngineContext, path: &Path) -> Result<Tree
 /// Whether two engines give the same output.
 fn agree(found: &OutputColumn, expected: &OutputColumn, tolerance: f64) -> bool {
     let data_type = expected.data_type;
-    let ours = Elements::of(data_type, &found.raw);
-    let theirs = Elements::of(data_type, &expected.raw);
+    let ours = Elements::new(data_type, &found.raw);
+    let theirs = Elements::new(data_type, &expected.raw);
     found.shape == expected.shape
         && ours.len() == theirs.len()
         && ours.iter().zip(theirs.iter()).all(|(ours, theirs)| is_close(data_type, ours, theirs, tolerance))

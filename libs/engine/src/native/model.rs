@@ -224,7 +224,7 @@ impl TreeScoring {
         let Some(codes) = self.categories.get(index).and_then(Option::as_ref) else {
             return Ok(input.floats());
         };
-        let elements = Elements::of(input.data_type, &input.raw);
+        let elements = Elements::new(input.data_type, &input.raw);
         let mut raw = Vec::with_capacity(8 * elements.len());
         for element in elements.iter() {
             let code = codes.code(input.data_type, element);
@@ -279,7 +279,7 @@ impl Input {
         if matches!(self.data_type, DataType::Fp32 | DataType::Fp64) {
             return (self.data_type, Cow::Borrowed(&self.raw));
         }
-        let elements = Elements::of(self.data_type, &self.raw);
+        let elements = Elements::new(self.data_type, &self.raw);
         let numbers = elements.iter().map(|element| number(self.data_type, element).unwrap_or(f64::NAN));
         (DataType::Fp64, Cow::Owned(numbers.map(f64::to_le_bytes).collect::<Vec<_>>().into_flattened()))
     }

@@ -49,7 +49,7 @@ impl NearScores {
             }
             let data_type = expected.data_type;
             let [exact, expected, low, high] =
-                [exact, expected, low, high].map(|it| Elements::of(data_type, &it.raw));
+                [exact, expected, low, high].map(|it| Elements::new(data_type, &it.raw));
             for (index, wanted) in expected.iter().enumerate() {
                 if is_close(data_type, exact.get(index)?, wanted, TOLERANCE) {
                     continue;

@@ -87,7 +87,7 @@ pub(super) fn draw(
     for (half, as_floats) in [false, is_table].into_iter().enumerate() {
         let types = inputs.iter().flat_map(|spec| std::iter::repeat_n(spec.data_type, width(spec)));
         let columns = types.zip(probes).zip(&texts).map(|((data_type, probes), texts)| {
-            Choices::of(probes, texts, &shared_limits, data_type, as_floats, is_table)
+            Choices::new(probes, texts, &shared_limits, data_type, as_floats, is_table)
         });
         let mut columns: Vec<Choices<'_>> = columns.collect::<Option<_>>()?;
         let numbers = half * rows..(half + 1) * rows;
@@ -126,7 +126,7 @@ fn rows_of<'a>(inputs: &[TensorSpec], request: &'a CheckedRequest, rows_max: usi
     let mut rows = vec![Vec::new(); request.rows.min(rows_max)];
     for (spec, input) in inputs.iter().zip(&request.inputs) {
         let InputData::Raw(raw) = &input.data else { return None };
-        let elements = Elements::of(spec.data_type, raw);
+        let elements = Elements::new(spec.data_type, raw);
         for index in 0..rows.len() * width(spec) {
             let element = elements.get(index)?;
             rows[index / width(spec)].push(match spec.data_type {
@@ -164,7 +164,7 @@ pub(super) fn of_reference(inputs: &[TensorSpec], json: &[u8]) -> Option<Vec<Che
 }
 
 impl<'a> Choices<'a> {
-    fn of(
+    fn new(
         probes: &Probes<'a>,
         texts: &'a [String],
         shared_limits: &[f64],

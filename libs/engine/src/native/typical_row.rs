@@ -6,7 +6,7 @@ use starling_tensors::cast;
 use starling_trees::plan::Probes;
 
 /// Gives each float column of `row` the median of the numbers that the plan knows for it. Categories stay as they are.
-pub(super) fn of(inputs: &[TensorSpec], row: &[Bytes], probes: &[Probes<'_>]) -> Vec<Bytes> {
+pub(super) fn build(inputs: &[TensorSpec], row: &[Bytes], probes: &[Probes<'_>]) -> Vec<Bytes> {
     let mut columns = probes.iter();
     let typical = |(spec, raw): (&TensorSpec, &Bytes)| {
         let count = spec.data_type.element_bytes().map_or(1, |size| raw.len() / size);

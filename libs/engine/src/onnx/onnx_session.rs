@@ -222,7 +222,7 @@ fn input_columns(declared: &Signature) -> Vec<InputColumn> {
 
 fn output_kinds(outputs: &[Outlet]) -> Result<Vec<OutputKind>, String> {
     let kind = |output: &Outlet| {
-        OutputKind::of(output.dtype()).ok_or_else(|| {
+        OutputKind::new(output.dtype()).ok_or_else(|| {
             format!(
                 "output '{}' is {}, which cannot be served: outputs must be tensors, sequences of tensors, or sequences of maps from a class to FP32",
                 output.name(),

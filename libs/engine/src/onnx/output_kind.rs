@@ -21,7 +21,7 @@ pub(crate) enum OutputKind {
 
 impl OutputKind {
     /// Returns `None` if an output of this type cannot be served.
-    pub(crate) fn of(value_type: &ValueType) -> Option<Self> {
+    pub(crate) fn new(value_type: &ValueType) -> Option<Self> {
         let ValueType::Sequence(element) = value_type else {
             return value_type.is_tensor().then_some(Self::Tensor);
         };

@@ -24,16 +24,16 @@ pub(crate) struct SharedSession {
 
 impl SharedSession {
     pub(crate) fn new(session: Session) -> Self {
-        Self::of(Arc::new(session))
+        Self::from_owner(Arc::new(session))
     }
 
     /// Returns a handle for one more user. Both may run at the same time, if the session
     /// [`may be shared`](crate::session_options::SessionOptions::may_be_shared).
     pub(crate) fn another(&self) -> Self {
-        Self::of(Arc::clone(&self.owner))
+        Self::from_owner(Arc::clone(&self.owner))
     }
 
-    fn of(owner: Arc<Session>) -> Self {
+    fn from_owner(owner: Arc<Session>) -> Self {
         // SAFETY: A `Session` is a counted pointer to the session of the runtime, and two lists with the
         // names of its inputs and outputs. The binding is pinned to the release in which this was checked.
         // `owner` keeps all three alive for as long as this copy exists, and the copy is never dropped, so

@@ -168,7 +168,7 @@ impl PythonSession {
         };
         // Requests share a run only if they agree in all of this.
         self.extras =
-            requests.first().map(|first| RunExtras::of(self.inputs.len(), first)).unwrap_or_default();
+            requests.first().map(|first| RunExtras::new(self.inputs.len(), first)).unwrap_or_default();
         self.extras.scores = scores::wanted_by_any(declared, requests);
         self.only_request = if let [only] = requests { Some(only.id.clone()) } else { None };
         for (index, input) in self.inputs.iter_mut().enumerate() {

@@ -54,7 +54,7 @@ impl RunFolder {
         fill().map_err(cannot_fill)?;
         if model.is_dir() {
             // The user's own folder has the files that a push would send. A stored version has them already.
-            let ignored = (may_link && !is_registered).then(|| IgnoreRules::of(model)).transpose();
+            let ignored = (may_link && !is_registered).then(|| IgnoreRules::new(model)).transpose();
             let listing = ignored.and_then(|ignored| {
                 python_files(model, ignored.as_ref().map_or(FolderKind::Stored, FolderKind::Project))
             });

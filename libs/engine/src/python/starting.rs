@@ -82,7 +82,7 @@ impl Starting {
         let Some(settings) = runtime.python() else {
             return Err("it is a Python model, and this node runs none until it is told by which program (config key `python`)".into());
         };
-        let form = PythonForm::of(path).map_err(|error| error.to_string())?;
+        let form = PythonForm::new(path).map_err(|error| error.to_string())?;
         let form = form.ok_or_else(|| "it is no Python model any more".to_owned())?;
         let folder = RunFolder::make(path, runtime.has_data_beside(), runtime.registered().is_some())?;
         let registered = runtime.registered().map(Signature::native);

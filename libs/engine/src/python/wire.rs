@@ -60,7 +60,7 @@ pub(super) struct RunExtras {
 
 impl RunExtras {
     /// Describes a request to a model that has this number of inputs.
-    pub(super) fn of(inputs: usize, request: &CheckedRequest) -> Self {
+    pub(super) fn new(inputs: usize, request: &CheckedRequest) -> Self {
         let indexes = |is_it: fn(&CheckedInput) -> bool| {
             (0..inputs).filter(|index| is_it(&request.inputs[*index])).collect()
         };

@@ -43,12 +43,12 @@ impl CallerParts {
     pub fn restore(&self, request: &mut ModelInferRequest) {
         request.parameters.extend(self.parameters.clone());
         for input in &mut request.inputs {
-            input.parameters.extend(self.of_input(&input.name).cloned().unwrap_or_default());
+            input.parameters.extend(self.for_input(&input.name).cloned().unwrap_or_default());
         }
         request.outputs.extend(self.outputs.iter().map(|name| requested(name)));
     }
 
-    pub fn of_input(&self, name: &str) -> Option<&ParameterMap> {
+    pub fn for_input(&self, name: &str) -> Option<&ParameterMap> {
         self.of_inputs.iter().find(|(input, _)| input == name).map(|(_, parameters)| parameters)
     }
 }

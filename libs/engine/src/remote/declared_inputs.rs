@@ -28,7 +28,7 @@ pub(crate) struct DeclaredInputs(BTreeMap<String, DeclaredInput>);
 
 impl DeclaredInputs {
     /// Blocking.
-    pub(crate) fn of(folder: &Path) -> Result<Self, LoadError> {
+    pub(crate) fn new(folder: &Path) -> Result<Self, LoadError> {
         let text = std::fs::read_to_string(folder.join(OPTIONS_FILE)).unwrap_or_default();
         let options: Value = serde_json::from_str(text.trim_start_matches('\u{feff}')).unwrap_or_default();
         let declared = options.get(INPUTS_OPTION).map(BTreeMap::deserialize).transpose();

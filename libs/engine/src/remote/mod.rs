@@ -189,7 +189,7 @@ impl From<RemoteRefusal> for String {
 
 impl RemoteLink {
     /// The link of the remote version in `folder`. Blocking.
-    pub fn of_version(runtime: &EngineContext, folder: &Path) -> Result<Self, RemoteRefusal> {
+    pub fn from_version(runtime: &EngineContext, folder: &Path) -> Result<Self, RemoteRefusal> {
         Self::named(runtime, name_in(folder).map_err(RemoteRefusal)?)
     }
 

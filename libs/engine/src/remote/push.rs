@@ -45,7 +45,7 @@ pub(super) fn described(
         inputs.iter_mut().for_each(|input| input.optional &= level >= RAW_BODIES_SINCE);
     };
     require_all(&mut own.inputs);
-    let declared = DeclaredInputs::of(folder)?;
+    let declared = DeclaredInputs::new(folder)?;
     if !declared.is_empty() && !own.inputs.is_empty() {
         return Err("inputs: the server declares its inputs itself; remove the option".to_owned().into());
     }

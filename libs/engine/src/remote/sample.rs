@@ -94,7 +94,7 @@ impl Sample {
                 of_table(&table)
             }
             (None, Ok(file)) => {
-                let json = JsonSample::of(&file).ok_or(
+                let json = JsonSample::new(&file).ok_or(
                     "sample.json must be an object for one row, or a list of them; `format: json` takes any other body",
                 )?;
                 optional = json.optional;
@@ -236,7 +236,7 @@ struct JsonSample {
 }
 
 impl JsonSample {
-    fn of(file: &[u8]) -> Option<Self> {
+    fn new(file: &[u8]) -> Option<Self> {
         let whole = Json::parse(file).ok()?;
         let written = if whole.kind() == JsonKind::List { whole.elements().collect() } else { vec![whole] };
         let read = |row: &Json<'_>| python_json::from_slice::<Map<String, Value>>(row.text().as_bytes()).ok();

@@ -62,7 +62,7 @@ impl RemoteSession {
         path: &Path,
         map: Option<OutputMap>,
     ) -> Result<Self, LoadError> {
-        let link = RemoteLink::of_version(runtime, path).map_err(String::from)?;
+        let link = RemoteLink::from_version(runtime, path).map_err(String::from)?;
         if runtime.lowest_level < REMOTES_SINCE {
             return Err("some nodes run a release without remote versions; upgrade all nodes first"
                 .to_owned()

@@ -33,7 +33,7 @@ pub fn classes(output: &str, parameter: &InferParameter) -> Result<usize, InferE
 
 impl Classification {
     /// Reads the parameters of a request.
-    pub fn of(request: &ModelInferRequest) -> Result<Self, InferError> {
+    pub fn new(request: &ModelInferRequest) -> Result<Self, InferError> {
         let mut wanted = Vec::new();
         for output in &request.outputs {
             if let Some(parameter) = output.parameters.get(CLASSIFICATION) {
@@ -194,7 +194,7 @@ mod tests {
     }
 
     fn top(classes: i64) -> Classification {
-        Classification::of(&request(ParameterChoice::Int64Param(classes))).unwrap()
+        Classification::new(&request(ParameterChoice::Int64Param(classes))).unwrap()
     }
 
     fn raw_response(datatype: &str, shape: &[i64], raw: Vec<u8>) -> ModelInferResponse {
@@ -242,7 +242,7 @@ mod tests {
         let mut request = request(ParameterChoice::Int64Param(1));
         request.outputs.extend(self::request(ParameterChoice::Int64Param(2)).outputs);
         let mut response = raw_response("FP32", &[1, 3], fp32(&[0.25, 0.5, 0.25]));
-        Classification::of(&request).unwrap().apply(true, &mut response).unwrap();
+        Classification::new(&request).unwrap().apply(true, &mut response).unwrap();
         assert_eq!(texts(&response), ["0.500000:1"]);
     }
 
@@ -281,7 +281,7 @@ mod tests {
             "output 'y' is BYTES, classification needs numbers; ask for the tensor itself"
         );
         for choice in [ParameterChoice::Int64Param(0), ParameterChoice::StringParam("3".into())] {
-            let error = Classification::of(&request(choice)).unwrap_err();
+            let error = Classification::new(&request(choice)).unwrap_err();
             assert!(error.to_string().contains("parameter 'classification' of output 'y'"), "{error}");
         }
     }

@@ -26,7 +26,7 @@ pub struct OutputColumn {
 
 impl OutputColumn {
     /// `raw` must fit the type and the shape.
-    pub fn of_raw(data_type: DataType, shape: Vec<i64>, raw: Bytes) -> Self {
+    pub fn from_raw(data_type: DataType, shape: Vec<i64>, raw: Bytes) -> Self {
         let starts = (data_type == DataType::Bytes).then(|| bytes_elements::starts(&raw));
         Self { data_type, shape, raw, starts, classes: None }
     }

@@ -41,7 +41,7 @@ pub(super) fn take(
         let unpacked = if rules.is_compiled { packing.unpack_values(raw) } else { None };
         match unpacked {
             Some(values) => {
-                let elements = Elements::of(values.data_type, &values.raw);
+                let elements = Elements::new(values.data_type, &values.raw);
                 let floats = elements.iter().zip(&lengths).map(|(element, length)| {
                     length.and_then(|_| number(values.data_type, element)).unwrap_or(f64::NAN)
                 });

@@ -16,7 +16,7 @@ pub(super) enum Activation {
 
 impl Activation {
     /// Decides as `CrossEncoder.predict` and the pipelines of transformers do.
-    pub(super) fn of(folder: &ModelFolder<'_>, labels: usize) -> Result<Self, String> {
+    pub(super) fn new(folder: &ModelFolder<'_>, labels: usize) -> Result<Self, String> {
         let saved = folder.pipeline.activation_fn.as_deref().map(Self::named).transpose()?;
         // `CrossEncoder` saves Identity for several labels by default, and leaves the softmax to its caller.
         if let Some(saved) = saved.filter(|saved| labels == 1 || *saved != Self::Identity) {
@@ -28,11 +28,11 @@ impl Activation {
             None if labels == 1 && folder.has_cross_encoder_pipeline() => Some(Self::Sigmoid),
             _ => None,
         };
-        Self::of_config(&folder.model, labels, by_task)
+        Self::from_config(&folder.model, labels, by_task)
     }
 
     /// Decides by `config.json`. An activation that it names wins over `by_task`, which wins over its problem type.
-    pub(super) fn of_config(
+    pub(super) fn from_config(
         config: &ModelConfig,
         labels: usize,
         by_task: Option<Self>,
@@ -78,9 +78,9 @@ impl Activation {
 mod tests {
     use super::*;
 
-    fn of(config: &str) -> Result<Activation, String> {
+    fn from_config(config: &str) -> Result<Activation, String> {
         let config: ModelConfig = serde_json::from_str(config).unwrap();
-        Activation::of_config(&config, config.labels().len(), None)
+        Activation::from_config(&config, config.labels().len(), None)
     }
 
     #[test]
@@ -100,10 +100,10 @@ mod tests {
                 Activation::Sigmoid,
             ),
         ] {
-            assert_eq!(of(config), Ok(expected), "{config}");
+            assert_eq!(from_config(config), Ok(expected), "{config}");
         }
         let other = r#"{"sentence_transformers": {"activation_fn": "torch.nn.modules.activation.ReLU"}}"#;
-        assert!(of(other).unwrap_err().contains("'ReLU'"));
+        assert!(from_config(other).unwrap_err().contains("'ReLU'"));
     }
 
     /// The scores that transformers gives for these numbers.

@@ -20,7 +20,7 @@ pub(super) struct Embedding {
 
 impl Embedding {
     /// Takes the vectors or the logits as the graph gives them, and refuses settings that would have no effect.
-    pub(super) fn of_graph(folder: &ModelFolder<'_>, graph_width: usize) -> Result<Self, String> {
+    pub(super) fn from_graph(folder: &ModelFolder<'_>, graph_width: usize) -> Result<Self, String> {
         let cause = if folder.graph_gives_scores() {
             "the model gives scores"
         } else {
@@ -30,7 +30,7 @@ impl Embedding {
             let module = folder.modules().iter().find(|module| module.class() == "Pooling")?;
             let config: Map<String, Value> =
                 folder.files.json(&format!("{}/{CONFIG}", module.path)).ok()??;
-            Pooling::of(Some(&config), None).ok()
+            Pooling::new(Some(&config), None).ok()
         };
         if let Some(pooling) = &folder.settings.pooling
             && saved().is_none_or(|saved| Some(saved) != Pooling::named(pooling))
@@ -55,7 +55,7 @@ impl Embedding {
     }
 
     /// Makes vectors of the states of tokens. Blocking.
-    pub(super) fn of_states(
+    pub(super) fn from_states(
         folder: &ModelFolder<'_>,
         prompts: &Prompts,
         graph_width: usize,
@@ -102,7 +102,7 @@ impl Embedding {
         if includes_prompts == Some(&Value::Bool(false)) && !prompts.are_empty() {
             return Err("\"include_prompt\": false is not supported for a model with prompts".to_owned());
         }
-        let pooling = Some(Pooling::of(pooling.as_ref(), settings.pooling.as_deref())?);
+        let pooling = Some(Pooling::new(pooling.as_ref(), settings.pooling.as_deref())?);
         Ok(Self { pooling, steps, graph_width, width: truncated(folder, vector_width)? })
     }
 

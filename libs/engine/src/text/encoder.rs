@@ -95,7 +95,7 @@ pub(super) struct WrittenGraph {
 /// Writes a graph that gives the states of all tokens, or the logits of a classifier. Blocking.
 pub(super) fn write(folder: &ModelFolder<'_>) -> Result<WrittenGraph, String> {
     let config = &folder.model;
-    let sizes = Sizes::of(config)?;
+    let sizes = Sizes::new(config)?;
     let weights = &folder.files.weights()?;
     let written = |bytes| Ok(WrittenGraph { bytes, weights_folder: weights.folder.clone() });
     let kind = &sizes.kind;
@@ -169,7 +169,7 @@ struct Sizes {
 }
 
 impl Sizes {
-    fn of(config: &ModelConfig) -> Result<Self, String> {
+    fn new(config: &ModelConfig) -> Result<Self, String> {
         let other = |what: String| format!("Starling writes no graph for {what}; {EXPORT_ADVICE}");
         let kind = match config.model_type.as_deref() {
             Some("bert") => BERT,

@@ -28,7 +28,7 @@ pub(super) enum Feed {
     Nothing,
 }
 
-pub(super) fn of(inputs: &[TensorSpec], first_position: usize) -> Result<Vec<Feed>, String> {
+pub(super) fn for_inputs(inputs: &[TensorSpec], first_position: usize) -> Result<Vec<Feed>, String> {
     let feed = |input: &TensorSpec| match input.name.as_str() {
         _ if input.optional => Ok(Feed::Nothing),
         name if name.starts_with("past_key_values.") && input.data_type == DataType::Fp32 => {
@@ -100,13 +100,13 @@ mod tests {
     fn a_graph_gets_what_it_names_in_its_order() {
         let int64 = |name| input(name, DataType::Int64, false);
         let named = [int64("attention_mask"), int64("input_ids"), input("scale", DataType::Fp32, true)];
-        assert_eq!(of(&named, 0), Ok(vec![Feed::Mask, Feed::Tokens, Feed::Nothing]));
-        let reason = of(&[int64("input_ids"), int64("decoder_input_ids")], 0).unwrap_err();
+        assert_eq!(for_inputs(&named, 0), Ok(vec![Feed::Mask, Feed::Tokens, Feed::Nothing]));
+        let reason = for_inputs(&[int64("input_ids"), int64("decoder_input_ids")], 0).unwrap_err();
         assert!(
             reason.starts_with("the graph asks for 'decoder_input_ids', which no text gives"),
             "{reason}"
         );
-        let reason = of(&[input("input_ids", DataType::Int32, false)], 0).unwrap_err();
+        let reason = for_inputs(&[input("input_ids", DataType::Int32, false)], 0).unwrap_err();
         assert_eq!(reason, "the graph's input 'input_ids' is INT32, and not INT64");
     }
 

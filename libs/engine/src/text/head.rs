@@ -67,8 +67,8 @@ impl Head {
         }
         let prompts = prompts(folder)?;
         let embedding = match found {
-            GraphOutput::OfTexts(_) => Embedding::of_graph(folder, graph_width)?,
-            GraphOutput::States(_) => Embedding::of_states(folder, &prompts, graph_width)?,
+            GraphOutput::OfTexts(_) => Embedding::from_graph(folder, graph_width)?,
+            GraphOutput::States(_) => Embedding::from_states(folder, &prompts, graph_width)?,
         };
         let (query, outputs) = if folder.gives_scores() {
             let named = labels.len();
@@ -135,12 +135,12 @@ fn prompts(folder: &ModelFolder<'_>) -> Result<Prompts, String> {
     }
     let are_saved = !folder.gives_scores() || folder.has_cross_encoder_pipeline();
     let saved = if are_saved { folder.pipeline.prompts.clone() } else { PromptsConfig::default() };
-    Prompts::of(saved, folder.settings.prompts())
+    Prompts::new(saved, folder.settings.prompts())
 }
 
 fn score_outputs(folder: &ModelFolder<'_>, labels: Vec<String>) -> Result<(QueryInput, Outputs), String> {
-    let (task, query) = TextTask::of_scores(folder, &labels)?;
-    let activation = Activation::of(folder, labels.len())?;
+    let (task, query) = TextTask::from_scores(folder, &labels)?;
+    let activation = Activation::new(folder, labels.len())?;
     if labels.len() > 1 || matches!(task, TextTask::Classification | TextTask::PairClassification) {
         let saves_logits =
             folder.pipeline.activation_fn.as_ref().is_some_and(|class| class.ends_with("Identity"));
@@ -148,7 +148,7 @@ fn score_outputs(folder: &ModelFolder<'_>, labels: Vec<String>) -> Result<(Query
         return Ok((query, Outputs::Labels { labels, activation, with_logits }));
     }
     // Release 4f25d02 decided by config.json alone, and a folder keeps the outputs that it had.
-    let had_relevance = Activation::of_config(&folder.model, 1, None) == Ok(Activation::Identity);
+    let had_relevance = Activation::from_config(&folder.model, 1, None) == Ok(Activation::Identity);
     let with_relevance = query != QueryInput::Absent && (activation == Activation::Identity || had_relevance);
     Ok((query, Outputs::Score { activation, with_relevance }))
 }

@@ -13,7 +13,7 @@ pub(super) enum Pooling {
 
 impl Pooling {
     /// Decides by `1_Pooling/config.json`, unless the user has `requested` for something.
-    pub(super) fn of(config: Option<&Map<String, Value>>, requested: Option<&str>) -> Result<Self, String> {
+    pub(super) fn new(config: Option<&Map<String, Value>>, requested: Option<&str>) -> Result<Self, String> {
         let modes = match requested {
             Some(mode) => vec![mode],
             None => config.map(modes_of).unwrap_or_default(),
@@ -96,7 +96,7 @@ mod tests {
             (Some(r#"{"pooling_mode": ["cls", "mean"]}"#), None, Err("several poolings (cls, mean)")),
         ] {
             let config: Option<Map<String, Value>> = config.map(|text| serde_json::from_str(text).unwrap());
-            let decided = Pooling::of(config.as_ref(), requested);
+            let decided = Pooling::new(config.as_ref(), requested);
             match expected {
                 Ok(pooling) => assert_eq!(decided, Ok(pooling), "{config:?} {requested:?}"),
                 Err(reason) => assert!(decided.unwrap_err().contains(reason), "{config:?} {requested:?}"),

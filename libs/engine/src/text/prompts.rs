@@ -31,7 +31,7 @@ pub(super) struct Prompts {
 
 impl Prompts {
     /// Prompts that the user has `requested` for win over those of the folder.
-    pub(super) fn of(folder: PromptsConfig, requested: PromptsConfig) -> Result<Self, String> {
+    pub(super) fn new(folder: PromptsConfig, requested: PromptsConfig) -> Result<Self, String> {
         let mut by_name = folder.prompts.unwrap_or_default();
         by_name.extend(requested.prompts.unwrap_or_default());
         let by_name = by_name.into_iter().map(|(name, prompt)| (name, prompt.unwrap_or_default())).collect();
@@ -92,23 +92,23 @@ mod tests {
     #[test]
     fn the_user_has_the_last_word_on_prompts() {
         let folder = r#"{"prompts": {"query": "query: ", "document": ""}, "default_prompt_name": null}"#;
-        let prompts = Prompts::of(config(folder), config("{}")).unwrap();
+        let prompts = Prompts::new(config(folder), config("{}")).unwrap();
         assert_eq!((prompts.unnamed(), prompts.named("query")), ("", Ok("query: ")));
         let reason = prompts.named("passage").unwrap_err();
         assert_eq!(reason, "the model has no prompt 'passage'; it has document, query");
 
         let requested = r#"{"prompts": {"query": "search: "}, "default_prompt_name": "query"}"#;
-        let prompts = Prompts::of(config(folder), config(requested)).unwrap();
+        let prompts = Prompts::new(config(folder), config(requested)).unwrap();
         assert_eq!((prompts.unnamed(), prompts.named("document")), ("search: ", Ok("")));
 
-        let passage = Prompts::of(config(folder), config(r#"{"prompts": {"passage": "p: "}}"#)).unwrap();
+        let passage = Prompts::new(config(folder), config(r#"{"prompts": {"passage": "p: "}}"#)).unwrap();
         for (input_type, expected) in
             [("search_query", Some("query: ")), ("document", Some("p: ")), ("image", None)]
         {
             assert_eq!(passage.named(&input_type_prompt(input_type)).ok(), expected, "{input_type}");
         }
 
-        let unknown = Prompts::of(config("{}"), config(r#"{"default_prompt_name": "query"}"#));
+        let unknown = Prompts::new(config("{}"), config(r#"{"default_prompt_name": "query"}"#));
         assert_eq!(unknown.unwrap_err(), "the model has no prompt 'query'; it has none");
     }
 }

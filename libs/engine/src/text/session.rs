@@ -252,7 +252,7 @@ fn open_head(
 impl TextModel {
     fn open(runtime: &EngineContext, folder: &ModelFolder<'_>, graph: &Signature) -> Result<Self, String> {
         let config = &folder.model;
-        let feeds = feeds::of(&graph.inputs, config.first_position())?;
+        let feeds = feeds::for_inputs(&graph.inputs, config.first_position())?;
         let (head, is_head_corrected) = open_head(runtime, folder, graph)?;
         let tokenizer = TextTokenizer::open(folder, head.query != QueryInput::Absent)?;
         let is_graph_corrected = folder.files.graph.is_none()

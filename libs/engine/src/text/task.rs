@@ -25,7 +25,7 @@ pub(super) enum QueryInput {
 
 impl TextTask {
     /// Returns the task of a model that gives scores for these labels.
-    pub(super) fn of_scores(
+    pub(super) fn from_scores(
         folder: &ModelFolder<'_>,
         labels: &[String],
     ) -> Result<(Self, QueryInput), String> {

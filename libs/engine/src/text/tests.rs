@@ -158,7 +158,7 @@ fn a_folder_is_sent_with_what_it_needs_and_says_what_it_takes() {
     place_files(source.path(), links.path(), |from, to| symlink(from, to).unwrap());
     let packed = |folder: &Path| {
         let mut tar = Vec::new();
-        Contents::of(folder, &[]).unwrap().write(&mut tar).unwrap();
+        Contents::new(folder, &[]).unwrap().write(&mut tar).unwrap();
         tar
     };
     let tar = packed(source.path());
@@ -188,7 +188,7 @@ fn folders_that_cannot_be_served_say_what_to_do_before_they_are_sent() {
     let refusal = |name: &str, change: &dyn Fn(&Path)| {
         let copy = copied(name);
         change(copy.path());
-        Contents::of(copy.path(), &[]).unwrap_err().to_string()
+        Contents::new(copy.path(), &[]).unwrap_err().to_string()
     };
     let replace = |path: &Path, from: &str, to: &str| {
         let text = fs::read_to_string(path).unwrap();

@@ -63,7 +63,7 @@ impl TokenizerClass {
     }
 
     /// The class of a folder that names none.
-    pub(super) fn of_model_type(model_type: &str) -> Self {
+    pub(super) fn from_model_type(model_type: &str) -> Self {
         match model_type {
             "bert" | "electra" | "convbert" | "mobilebert" | "squeezebert" | "megatron-bert" | "ernie" => {
                 Self::Bert

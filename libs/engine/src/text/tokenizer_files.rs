@@ -59,7 +59,7 @@ impl TokenizerConfig {
         let Some(name) = self.field("tokenizer_class").as_str().or(folder.model.tokenizer_class.as_deref())
         else {
             let model_type = folder.model.model_type.as_deref().unwrap_or_default();
-            return Ok(("of this model_type", TokenizerClass::of_model_type(model_type)));
+            return Ok(("of this model_type", TokenizerClass::from_model_type(model_type)));
         };
         let class = TokenizerClass::named(name);
         if class.is_none() {

@@ -97,11 +97,11 @@ impl RowCondition {
 
     /// Translates the condition for a table. Fails if it compares a column that has values of several types
     /// other than by `=` and IN.
-    pub(super) fn of(&self, table: &Schema) -> Result<TableCondition, RowsError> {
+    pub(super) fn for_table(&self, table: &Schema) -> Result<TableCondition, RowsError> {
         self.with_parts(table, &BTreeMap::new())
     }
 
-    /// Like [`Self::of`], with other SQL in the place of some of [`TableCondition::of_requests`].
+    /// Like [`Self::for_table`], with other SQL in the place of some of [`TableCondition::of_requests`].
     pub(super) fn with_parts(
         &self,
         table: &Schema,
@@ -315,11 +315,11 @@ struct Literal {
 }
 
 impl Literal {
-    fn of(expr: &Expr) -> Option<Self> {
+    fn new(expr: &Expr) -> Option<Self> {
         match expr {
-            Expr::Nested(inner) => Self::of(inner),
+            Expr::Nested(inner) => Self::new(inner),
             Expr::UnaryOp { op: UnaryOperator::Minus, expr } => {
-                let number = Self::of(expr).filter(|value| value.is_number)?;
+                let number = Self::new(expr).filter(|value| value.is_number)?;
                 Some(Self { text: format!("-{}", number.text), is_number: true })
             }
             Expr::Value(value) => match &value.value {
@@ -370,7 +370,7 @@ impl Literal {
     }
 
     /// The value in SQL, for a column of this type. Empty if the column cannot hold the value.
-    fn of_type(&self, kind: &DataType, hash: &Hash) -> Vec<String> {
+    fn for_type(&self, kind: &DataType, hash: &Hash) -> Vec<String> {
         let text = |text: String| format!("'{}'", text.replace('\'', "''"));
         let bytes = |text: String| {
             let digits: String = text.bytes().map(|byte| format!("{byte:02x}")).collect();
@@ -413,10 +413,10 @@ fn equality(expr: &Expr) -> Option<(&[Ident], Vec<Literal>)> {
                 Some(path) => (path, right),
                 None => (path(right)?, left),
             };
-            Some((path, vec![Literal::of(value)?]))
+            Some((path, vec![Literal::new(value)?]))
         }
         Expr::InList { expr, list, negated: false } => {
-            Some((path(expr)?, list.iter().map(Literal::of).collect::<Option<Vec<_>>>()?))
+            Some((path(expr)?, list.iter().map(Literal::new).collect::<Option<Vec<_>>>()?))
         }
         _ => None,
     }
@@ -432,7 +432,7 @@ fn equal(column: &str, kind: &DataType, values: &[Literal], hash: &Hash) -> Opti
         kind = element.data_type();
         depth += 1;
     }
-    let values: BTreeSet<String> = values.iter().flat_map(|value| value.of_type(kind, hash)).collect();
+    let values: BTreeSet<String> = values.iter().flat_map(|value| value.for_type(kind, hash)).collect();
     if values.is_empty() {
         return None;
     }
@@ -557,7 +557,7 @@ mod tests {
     fn meant(condition: &str) -> Result<TableCondition, String> {
         let hash = |text: &[u8]| format!("#{}", String::from_utf8_lossy(text));
         let condition = RowCondition::parse(condition, hash).map_err(|error| error.to_string())?;
-        condition.of(&table()).map_err(|error| error.to_string())
+        condition.for_table(&table()).map_err(|error| error.to_string())
     }
 
     #[test]
@@ -589,8 +589,9 @@ mod tests {
             let name = word.to_lowercase();
             let kept = DataType::Struct([Field::new(&name, DataType::Utf8, true)].into_iter().collect());
             let table = Schema::new(vec![Field::new("kept", kept, true)]);
-            let meant =
-                |sql: String| RowCondition::parse(&sql, |_| "#".to_owned()).unwrap().of(&table).unwrap();
+            let meant = |sql: String| {
+                RowCondition::parse(&sql, |_| "#".to_owned()).unwrap().for_table(&table).unwrap()
+            };
             assert_eq!(
                 meant(format!("kept.{name} = 'A'")).sql,
                 format!(r#"("kept"."{name}" IN ('#', 'A'))"#)

@@ -73,7 +73,7 @@ impl Superseded {
 
     /// Reads a Parquet file with the columns `principal` and `parameters` of the log.
     pub async fn in_file(path: &Path) -> Result<Self, RowsError> {
-        Self::in_log(&LogFiles::of_file(path).await?, i64::MIN).await
+        Self::in_log(&LogFiles::from_file(path).await?, i64::MIN).await
     }
 
     pub fn is_empty(&self) -> bool {

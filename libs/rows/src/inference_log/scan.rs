@@ -171,7 +171,7 @@ impl LogFiles {
     }
 
     /// A local Parquet file with columns of the log.
-    pub(crate) async fn of_file(path: &Path) -> Result<Self, RowsError> {
+    pub(crate) async fn from_file(path: &Path) -> Result<Self, RowsError> {
         let path = StorePath::from_filesystem_path(path)
             .map_err(|error| RowsError::storage(path.display(), error))?;
         let (file, metadata) =

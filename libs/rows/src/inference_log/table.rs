@@ -320,7 +320,7 @@ impl InferenceLogTable {
             let context = super::query::context(&self.folder)?;
             let rows = context.read_parquet(self.folder.address_of(&name)?, ParquetReadOptions::default());
             let rows = rows.await?;
-            let meant = parse_condition(&rows, &condition.of(rows.schema().inner())?.sql)?;
+            let meant = parse_condition(&rows, &condition.for_table(rows.schema().inner())?.sql)?;
             if rows.filter(meant)?.count().await? > 0 {
                 return Ok(false);
             }

@@ -46,7 +46,7 @@ impl<'a> StructColumn<'a> {
         Some(self.fields.iter().filter(|field| names.contains(field.name())).collect())
     }
 
-    fn of_name(&self, name: &str) -> Vec<&'a FieldRef> {
+    fn for_name(&self, name: &str) -> Vec<&'a FieldRef> {
         let fields = column_names::of_name(self.fields, name).into_iter();
         fields.flat_map(|field| self.replacements(field).unwrap_or_else(|| vec![field])).collect()
     }
@@ -107,7 +107,7 @@ impl Stars<'_> {
             if let Expr::CompoundIdentifier(parts) = &*expr
                 && let Some((name, of)) = parts.split_last()
                 && let Some(fields) = self.fields(scope, of)
-                && let columns = fields.of_name(&name.value)
+                && let columns = fields.for_name(&name.value)
                 && columns.iter().any(|column| *column.name() != name.value)
                 && let Some(stored) = first_value(of, &columns)
             {
@@ -124,7 +124,7 @@ impl Stars<'_> {
             SelectItem::UnnamedExpr(Expr::Identifier(name)) => Some(name.value.clone()),
             SelectItem::UnnamedExpr(Expr::CompoundIdentifier(parts)) => {
                 let (field, of) = parts.split_last()?;
-                let is_known = !self.fields(select, of)?.of_name(&field.value).is_empty();
+                let is_known = !self.fields(select, of)?.for_name(&field.value).is_empty();
                 is_known.then(|| field.value.clone())
             }
             _ => None,

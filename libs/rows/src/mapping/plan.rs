@@ -354,7 +354,7 @@ fn require_order(feed: &InputColumns, columns: &[FieldRef], input: &ColumnSpec) 
         (0..columns.len()).filter(|place| fed_names.contains(columns[*place].name())).collect();
     let is_open = places
         .windows(2)
-        .any(|pair| columns[pair[0] + 1..=pair[1]].iter().any(|column| Traits::of(column).has_open_order));
+        .any(|pair| columns[pair[0] + 1..=pair[1]].iter().any(|column| Traits::new(column).has_open_order));
     if is_open {
         Err(RowsError::quoting(
             format!("the rows do not tell in which order their columns feed the input '{}'", input.name),
@@ -376,7 +376,7 @@ fn require_readable<'a>(
     input: &ColumnSpec,
 ) -> Result<(), RowsError> {
     for column in fed {
-        let Traits { unclear_value, absent_in, .. } = Traits::of(column);
+        let Traits { unclear_value, absent_in, .. } = Traits::new(column);
         if let Some(file) = absent_in {
             let reason =
                 format!("it has no column '{}', which feeds the input '{}'", column.name(), input.name);
@@ -498,7 +498,7 @@ fn rest_for(input: &ColumnSpec, free: &[&FieldRef]) -> Result<InputColumns, Rows
 fn odd_value(column: &FieldRef) -> Option<String> {
     match column.data_type() {
         DataType::Null => Some(String::new()),
-        other if kind_of(other) == Kind::Text => Traits::of(column).odd_value,
+        other if kind_of(other) == Kind::Text => Traits::new(column).odd_value,
         _ => None,
     }
 }

@@ -41,7 +41,7 @@ pub(super) async fn same_partition(name: &str, format: SinkFormat) -> Option<Str
 pub(super) async fn outside_new_table(root: &str) -> Result<Option<String>, RowsError> {
     let Some(folder) = Folder::existing(root)? else { return Ok(None) };
     let Some(file) = folder.any_parquet_file().await? else { return Ok(None) };
-    let is_foreign = match EnclosingTable::of(&format!("{root}/{file}"), TableKind::ALL).await? {
+    let is_foreign = match EnclosingTable::new(&format!("{root}/{file}"), TableKind::ALL).await? {
         Some(table) => table.inside.len() < file.split('/').count(),
         // Spark gives its files the same names as the library for Delta tables does.
         None if file.contains("-c000.") => {

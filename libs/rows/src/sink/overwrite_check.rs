@@ -63,7 +63,7 @@ fn file_name(path: &str) -> &str {
 
 fn is_same_address(to: &str, read: &str, is_folder: bool) -> bool {
     let whole = |address: &str| {
-        let (bucket, path) = ObjectBucket::of(address).ok()?;
+        let (bucket, path) = ObjectBucket::new(address).ok()?;
         Some(format!("{}{}", bucket.url, path.trim_matches('/')))
     };
     match (whole(to), whole(read)) {

@@ -37,7 +37,7 @@ impl SinkTarget {
         let holds_rows = |table: &EnclosingTable| {
             !table.is_hidden() || table.inside.first().is_some_and(|first| first == table.kind.folder())
         };
-        match EnclosingTable::of(&name, TableKind::ALL).await?.filter(holds_rows) {
+        match EnclosingTable::new(&name, TableKind::ALL).await?.filter(holds_rows) {
             Some(table) => self.enter(&name, table, is_folder)?,
             None if !is_folder => {}
             None if self.format == Some(SinkFormat::Delta) => self.place_new_table(&name).await?,

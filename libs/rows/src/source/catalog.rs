@@ -84,7 +84,7 @@ impl Converted {
         Ok(Self { files, folder: Arc::new(folder) })
     }
 
-    async fn of(format: InputFormat, files: &[InputFile]) -> Result<Option<Self>, RowsError> {
+    async fn from_files(format: InputFormat, files: &[InputFile]) -> Result<Option<Self>, RowsError> {
         let convert = match format {
             InputFormat::Arrow => arrow_file::as_parquet,
             InputFormat::Avro => avro_file::as_parquet,
@@ -113,7 +113,7 @@ impl Catalog {
         }
         let format =
             if images::select(&mut files, &mut notes) { InputFormat::Images } else { common_format(&files)? };
-        let converted = Converted::of(format, &files).await?;
+        let converted = Converted::from_files(format, &files).await?;
         let mut found = match text_format(format) {
             None if format == InputFormat::Images => images::columns(&files),
             None => {
@@ -276,7 +276,7 @@ impl Plan {
     }
 
     /// A plan with a single part, for the whole answer of a database.
-    pub fn of_database() -> Self {
+    pub fn from_database() -> Self {
         let format = InputFormat::Parquet;
         let parts = vec![Vec::new()];
         Self {
@@ -340,7 +340,7 @@ impl Plan {
         let partitions = self.partitions.iter().map(PartitionColumn::from_plan).collect();
         let found = TableSummary { schema, declared: None, rows, row_bytes: self.row_bytes };
         let format = self.format;
-        let converted = Converted::of(self.format, &files).await?;
+        let converted = Converted::from_files(self.format, &files).await?;
         Ok((Catalog { format, files, converted, found, partitions, notes: Vec::new() }, read))
     }
 

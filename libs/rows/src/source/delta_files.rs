@@ -26,7 +26,7 @@ struct FileFilter {
 }
 
 impl FileFilter {
-    fn of(segments: &[String], columns: &[String]) -> Self {
+    fn new(segments: &[String], columns: &[String]) -> Self {
         let mut filter = Self::default();
         let pattern = |text: &str| Pattern::new(text).or_else(|_| Pattern::new(&Pattern::escape(text)));
         for segment in segments {
@@ -55,7 +55,7 @@ impl FileFilter {
 }
 
 /// The files that any of `wanted` selects, sorted by name.
-pub(super) async fn of(address: &str, wanted: &BTreeSet<Vec<String>>) -> Result<Vec<InputFile>, RowsError> {
+pub(super) async fn list(address: &str, wanted: &BTreeSet<Vec<String>>) -> Result<Vec<InputFile>, RowsError> {
     register_stores();
     let folder = Folder::open(address)?;
     let wrong = |error| RowsError::storage(address, error);
@@ -69,7 +69,7 @@ pub(super) async fn of(address: &str, wanted: &BTreeSet<Vec<String>>) -> Result<
     }
     let schema = snapshot.snapshot().arrow_schema();
     let columns = snapshot.metadata().partition_columns();
-    let filters = Vec::from_iter(wanted.iter().map(|segments| FileFilter::of(segments, columns)));
+    let filters = Vec::from_iter(wanted.iter().map(|segments| FileFilter::new(segments, columns)));
     let above = files::partitions(&Path::new(address).join("file"));
     let file = |file: LogicalFileView| {
         if file.deletion_vector_descriptor().is_some() {
@@ -111,7 +111,7 @@ mod tests {
             r#"{"delta.columnMapping.mode":"name","delta.columnMapping.maxColumnId":"1"}"#,
         );
         let refused =
-            of(&folder.path().display().to_string(), &BTreeSet::new()).await.unwrap_err().to_string();
+            list(&folder.path().display().to_string(), &BTreeSet::new()).await.unwrap_err().to_string();
         assert!(refused.contains("its files call the columns by other names (column mapping)"), "{refused}");
     }
 }

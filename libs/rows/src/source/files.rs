@@ -55,7 +55,7 @@ impl InputFile {
         if !is_in_bucket(name) {
             return Self::local(PathBuf::from(name));
         }
-        let (bucket, path) = ObjectBucket::of(name)?;
+        let (bucket, path) = ObjectBucket::new(name)?;
         let path = StorePath::parse(path).map_err(|error| RowsError::file(name, error.to_string()))?;
         Ok(Self::new(name.to_owned(), FileHandle::Remote { bucket, path, size }))
     }
@@ -123,7 +123,7 @@ async fn find_at(address: &str) -> Result<Vec<InputFile>, RowsError> {
     } else {
         let mut walked = Vec::new();
         for path in paths(address)? {
-            match EnclosingTable::of_path(&path, &[TableKind::Delta]).filter(|it| is_in_log(it, &path)) {
+            match EnclosingTable::from_path(&path, &[TableKind::Delta]).filter(|it| is_in_log(it, &path)) {
                 Some(table) => drop(tables.entry(table.root).or_default().insert(table.inside)),
                 None => walk(&path, FOLDERS_MAX, &mut walked, &mut tables)
                     .map_err(|error| RowsError::file(path.display(), error))?,
@@ -135,7 +135,7 @@ async fn find_at(address: &str) -> Result<Vec<InputFile>, RowsError> {
     }
     other_tables::refuse_among(address, &found).await?;
     for (table, wanted) in tables {
-        found.extend(delta_files::of(&table, &wanted).await?);
+        found.extend(delta_files::list(&table, &wanted).await?);
     }
     if found.is_empty() {
         return Err(RowsError::NoFile { path: address.to_owned() });
@@ -155,7 +155,8 @@ async fn table_around(address: &str) -> Result<Option<EnclosingTable>, RowsError
         }
         _ => (address, ""),
     };
-    let table = EnclosingTable::of(if folder.is_empty() { "." } else { folder }, &[TableKind::Delta]).await?;
+    let table =
+        EnclosingTable::new(if folder.is_empty() { "." } else { folder }, &[TableKind::Delta]).await?;
     let whole = |mut table: EnclosingTable| {
         table.inside.extend(pattern.split('/').filter(|it| !it.is_empty()).map(str::to_owned));
         table
@@ -179,7 +180,7 @@ async fn find_in_bucket(
     tables: &mut Tables,
 ) -> Result<(), RowsError> {
     let wrong = |error: &dyn ToString| RowsError::file(address, error.to_string());
-    let (bucket, path) = ObjectBucket::of(address)?;
+    let (bucket, path) = ObjectBucket::new(address)?;
     let path = path.trim_end_matches('/');
     let pattern =
         path.contains(PATTERN).then(|| Pattern::new(path)).transpose().map_err(|error| wrong(&error))?;

@@ -61,12 +61,12 @@ pub(super) fn recognise(source: ByteSource) -> Result<InputFormat, String> {
     if workbook::is_workbook(&head) {
         Ok(InputFormat::Csv)
     } else {
-        Ok(of(source, &CsvForm::default())?.format)
+        Ok(recognise_source(source, &CsvForm::default())?.format)
     }
 }
 
 /// `form` may name the encoding of a text, or the sheet of a workbook.
-pub(super) fn of(source: ByteSource, form: &CsvForm) -> Result<RecognisedSource, String> {
+pub(super) fn recognise_source(source: ByteSource, form: &CsvForm) -> Result<RecognisedSource, String> {
     let (head, source) = peek(source, HEAD_BYTES).map_err(|error| error.to_string())?;
     if head.starts_with(b"PAR1") {
         return Ok(RecognisedSource { format: InputFormat::Parquet, source, note: None });
@@ -82,7 +82,7 @@ pub(super) fn of(source: ByteSource, form: &CsvForm) -> Result<RecognisedSource,
     if let Some((_, reason)) = OTHERS.iter().find(|(begin, _)| !is_text && head.starts_with(begin)) {
         return Err((*reason).to_owned());
     }
-    let mut text = OpenedText::of(source, form).map_err(|error| error.to_string())?;
+    let mut text = OpenedText::new(source, form).map_err(|error| error.to_string())?;
     let begin = &text.sample[..text.sample.len().min(TEXT_BYTES)];
     // Text tables contain tabs and line ends, but hardly any other control characters.
     let controls = begin.iter().filter(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace()).count();
@@ -120,7 +120,7 @@ mod tests {
     #[test]
     fn files_are_told_by_how_they_begin() {
         let told = |bytes: &'static [u8]| {
-            of(Box::new(Cursor::new(bytes)), &CsvForm::default()).map(|told| told.format)
+            recognise_source(Box::new(Cursor::new(bytes)), &CsvForm::default()).map(|told| told.format)
         };
         assert_eq!(told(b"PAR1...."), Ok(InputFormat::Parquet));
         assert_eq!(told(b"\xef\xbb\xbf\n{\"a\": 1}"), Ok(InputFormat::Ndjson));

@@ -43,7 +43,7 @@ fn has_image_extension(name: &str) -> bool {
 }
 
 fn is_image(file: &InputFile) -> bool {
-    let has_signature = |head: Bytes| ImageFormat::of(&head).is_some();
+    let has_signature = |head: Bytes| ImageFormat::new(&head).is_some();
     match Path::new(&file.name).extension() {
         Some(_) => has_image_extension(&file.name),
         None => {

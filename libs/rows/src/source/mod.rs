@@ -474,7 +474,7 @@ impl RowStream {
 
 impl PlacedBatch {
     /// Rows that come from no file.
-    pub(crate) fn of(fed: &RecordBatch, kept: &RecordBatch) -> Result<Self, RowsError> {
+    pub(crate) fn new(fed: &RecordBatch, kept: &RecordBatch) -> Result<Self, RowsError> {
         let fields = |rows: &RecordBatch| rows.schema_ref().fields().to_vec();
         let schema = Arc::new(Schema::new([fields(fed), fields(kept)].concat()));
         let batch = RecordBatch::try_new(schema, [fed.columns(), kept.columns()].concat())?;
@@ -530,7 +530,7 @@ impl PlacedBatch {
 
     /// File and line, or file and row number, of a row.
     pub fn origin(&self, row: usize) -> RowOrigin {
-        self.origins.of(&self.batch, row, self.passed)
+        self.origins.get(&self.batch, row, self.passed)
     }
 }
 
@@ -556,7 +556,9 @@ pub(crate) async fn files_behind(addresses: &[String]) -> Result<Vec<String>, Ro
 
 /// Whether a file is Parquet, Arrow, Avro or CSV. JSON files are left to other readers.
 pub(crate) fn is_table(path: &Path) -> bool {
-    let opened = File::open(path).ok().and_then(|file| format::of(Box::new(file), &CsvForm::default()).ok());
+    let opened = File::open(path)
+        .ok()
+        .and_then(|file| format::recognise_source(Box::new(file), &CsvForm::default()).ok());
     opened.is_some_and(|told| told.format != InputFormat::Ndjson)
 }
 

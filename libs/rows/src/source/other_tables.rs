@@ -23,7 +23,7 @@ pub(super) async fn refuse_among(address: &str, files: &[InputFile]) -> Result<(
     let mut found = Vec::new();
     for some in folders.chunks(CHECKS_AT_ONCE) {
         let check = |folder| {
-            let table = EnclosingTable::of_unchecked(folder, TableKind::ALL, &mut checked);
+            let table = EnclosingTable::from_unchecked(folder, TableKind::ALL, &mut checked);
             join(uncommitted_by_spark(folder, files), table)
         };
         found.extend(join_all(Vec::from_iter(some.iter().copied().map(check))).await);

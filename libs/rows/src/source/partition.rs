@@ -24,7 +24,7 @@ pub(super) fn without_partly_stored(
 ) -> SchemaRef {
     let mut is_kept = |field: &&FieldRef| {
         let is_in_folders = |file: &InputFile| file.partitions.iter().any(|(name, _)| name == field.name());
-        let Some(file) = Traits::of(field).absent_in else { return true };
+        let Some(file) = Traits::new(field).absent_in else { return true };
         if !files.iter().all(is_in_folders) {
             return true;
         }
@@ -57,7 +57,7 @@ pub(super) fn columns(files: &[InputFile], known: &[&str]) -> Result<Vec<Partiti
     }
     let kind = |name: &str| {
         let values = files.iter().filter_map(|file| value(file, name));
-        match ColumnType::of(values) {
+        match ColumnType::new(values) {
             ColumnType::Integer => ColumnType::Integer,
             _ => ColumnType::Text,
         }

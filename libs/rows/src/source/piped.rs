@@ -53,7 +53,8 @@ pub(super) async fn open(from: &[String], form: &CsvForm) -> Result<Option<(Stri
 }
 
 fn begin(source: ByteSource, form: &CsvForm, name: &str) -> Result<PipedInput, RowsError> {
-    let recognised = format::of(source, form).map_err(|reason| RowsError::file(name, reason))?;
+    let recognised =
+        format::recognise_source(source, form).map_err(|reason| RowsError::file(name, reason))?;
     let RecognisedSource { format, mut source, note } = recognised;
     let Some(format) = text_format(format) else {
         let mut kept = NamedTempFile::new()?;
@@ -61,7 +62,7 @@ fn begin(source: ByteSource, form: &CsvForm, name: &str) -> Result<PipedInput, R
         return Ok(PipedInput::Copy(kept));
     };
     // The source is UTF-8 by now.
-    let mut text = OpenedText::of(source, &CsvForm::default())?;
+    let mut text = OpenedText::new(source, &CsvForm::default())?;
     text.note = note;
     Ok(PipedInput::Text(text, format))
 }

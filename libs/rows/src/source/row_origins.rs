@@ -34,7 +34,7 @@ impl RowOrigins {
 
     /// `passed` is the number of rows before this batch. It gives the row number if the batch lacks the two
     /// columns.
-    pub(super) fn of(&self, batch: &RecordBatch, row: usize, passed: u64) -> RowOrigin {
+    pub(super) fn get(&self, batch: &RecordBatch, row: usize, passed: u64) -> RowOrigin {
         let file = batch.column_by_name(FILE).and_then(|column| column.as_primitive_opt::<Int32Type>());
         let number = batch.column_by_name(NUMBER).and_then(|column| column.as_primitive_opt::<Int64Type>());
         let (Some(file), Some(number)) = (file, number) else {

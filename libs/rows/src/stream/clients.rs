@@ -150,7 +150,7 @@ pub(super) struct Setup<'a> {
 
 impl<'a> Setup<'a> {
     /// Fails if the properties ask for something that is not supported.
-    pub(super) fn of(stream: &'a Stream, has_schemas: bool) -> Result<Self, RowsError> {
+    pub(super) fn new(stream: &'a Stream, has_schemas: bool) -> Result<Self, RowsError> {
         let (tokens, mut properties) = TokenProvider::take(&stream.properties)?;
         properties.retain(|name, _| !registry::is_of_registry(name));
         let begun_in = Mutex::new(stream.begun_in.clone());

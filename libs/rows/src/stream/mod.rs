@@ -194,8 +194,8 @@ pub fn run(
         let why = "answers come exactly once only if both topics have the same brokers";
         return Err(RowsError::file(&stream.to, why));
     }
-    let registry = RegistrySettings::of(&stream.properties)?.zip(parts);
-    let setup = Setup::of(stream, registry.is_some())?;
+    let registry = RegistrySettings::new(&stream.properties)?.zip(parts);
+    let setup = Setup::new(stream, registry.is_some())?;
     let mut translator;
     let scorer: &mut dyn MessageScorer = match registry {
         Some((settings, parts)) => {

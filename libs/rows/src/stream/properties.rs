@@ -32,7 +32,7 @@ pub fn parse_properties(text: &str) -> Result<BTreeMap<String, String>, RowsErro
         properties.insert(name.to_owned(), value.to_owned());
     }
     TokenProvider::take(&properties)?;
-    RegistrySettings::of(&properties)?;
+    RegistrySettings::new(&properties)?;
     Ok(properties)
 }
 

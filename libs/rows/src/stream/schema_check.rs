@@ -17,13 +17,13 @@ pub fn check_output_schemas(
     candidates: &[RowOutputs],
 ) -> Result<SchemaCheck, String> {
     let text = |error: crate::RowsError| error.to_string();
-    let Some(settings) = RegistrySettings::of(&stream.properties).map_err(text)? else {
+    let Some(settings) = RegistrySettings::new(&stream.properties).map_err(text)? else {
         return Ok(SchemaCheck::default());
     };
     let (brokers, from) = topic(&stream.from).map_err(text)?;
     let (_, to) = topic(&stream.to).map_err(text)?;
     // If the brokers are down, the newest schema that is registered for the input topic is used.
-    let messages = Setup::of(stream, true).map_err(text)?.newest_messages(brokers, from).unwrap_or_default();
+    let messages = Setup::new(stream, true).map_err(text)?.newest_messages(brokers, from).unwrap_or_default();
     let messages: Vec<_> = messages.iter().map(registry::with_id_in_value).collect();
     let values: Vec<&[u8]> = messages.iter().filter_map(|message| message.payload()).collect();
     registry::check_versions(settings, (from, to), parts, &values, stable, candidates)

@@ -74,7 +74,7 @@ fn until_it_waits(exchange: &mut Exchange<'_>, scored: &mut Scored) -> String {
 #[test]
 fn a_stream_waits_for_offsets_that_cannot_be_read_and_continues_at_them() {
     let (brokers, stream) = begun_stream();
-    let setup = Setup::of(&stream, false).unwrap();
+    let setup = Setup::new(&stream, false).unwrap();
     let watchdog = ClientWatchdog::default();
     let mut tried = SendAttempts::new();
     let mut scored = Scored::default();
@@ -100,7 +100,7 @@ fn a_stream_waits_for_offsets_that_cannot_be_read_and_continues_at_them() {
 #[test]
 fn a_reader_that_waits_for_offsets_can_be_closed() {
     let (brokers, stream) = begun_stream();
-    let setup = Setup::of(&stream, false).unwrap();
+    let setup = Setup::new(&stream, false).unwrap();
     let watchdog = ClientWatchdog::start(|| std::process::abort(), Duration::ZERO);
     let mut tried = SendAttempts::new();
     let mut exchange = Exchange::open(&stream, &setup, &watchdog, &mut tried).unwrap();

@@ -42,11 +42,13 @@ impl TokenProvider {
     pub(super) fn new(endpoint: &str, client_id: &str, secret: &str, scope: Option<&str>) -> Self {
         let given = [("token.endpoint.url", endpoint), ("client.id", client_id), ("client.secret", secret)];
         let given = given.into_iter().chain(scope.map(|scope| ("scope", scope)));
-        Self::of_brokers(&given.map(|(name, value)| (format!("{PREFIX}{name}"), value.to_owned())).collect())
+        Self::from_brokers(
+            &given.map(|(name, value)| (format!("{PREFIX}{name}"), value.to_owned())).collect(),
+        )
     }
 
     /// Uses the identity provider that the properties name for the brokers.
-    pub(super) fn of_brokers(properties: &BTreeMap<String, String>) -> Self {
+    pub(super) fn from_brokers(properties: &BTreeMap<String, String>) -> Self {
         let mut properties = properties.clone();
         properties.retain(|name, _| name.starts_with(PREFIX));
         Self { properties, why: Mutex::default() }
@@ -67,7 +69,7 @@ impl TokenProvider {
         }
         let mut others = properties.clone();
         others.retain(|name, _| !name.starts_with(PREFIX));
-        Ok((Arc::new(Self::of_brokers(properties)), others))
+        Ok((Arc::new(Self::from_brokers(properties)), others))
     }
 
     pub(super) fn are_configured(&self) -> bool {

@@ -33,7 +33,7 @@ pub fn norm(vector: &[f64]) -> f64 {
 
 impl Drift {
     /// The verdict of an embedding whose worst measurement has this result (Bonferroni).
-    pub fn of_embedding(self, is_beside_mean: bool) -> Self {
+    pub fn for_embedding(self, is_beside_mean: bool) -> Self {
         let share = if is_beside_mean { LEVEL_SHARE_BESIDE_MEAN } else { 1.0 };
         let p_value = (self.p_value * MEASUREMENTS as f64 / share).min(1.0);
         self.measure.found(if self.measure.is_test() { p_value } else { self.score }, p_value)

@@ -64,7 +64,7 @@ mod tests {
     #[test]
     fn the_index_of_numbers_uses_tenths_and_that_of_categories_their_shares() {
         let evenly = |until: u32| ColumnValues::Numbers((0..until).map(f64::from).collect());
-        let reference = Summary::of(&evenly(1_000), 50);
+        let reference = Summary::new(&evenly(1_000), 50);
         assert_eq!(reference.psi(&evenly(1_000)), Some(0.0));
         let expected = 5.0 * 0.1 * 2_f64.ln() + 5.0 * (SHARE_MIN - 0.1) * (SHARE_MIN / 0.1).ln();
         assert!((reference.psi(&evenly(500)).unwrap() - expected).abs() < 1e-12);
@@ -72,6 +72,6 @@ mod tests {
         let words =
             |a: u64, b: u64| ColumnValues::Categories([("a".to_owned(), a), ("b".to_owned(), b)].into());
         let expected = 0.25 * 1.5_f64.ln() - 0.25 * 0.5_f64.ln();
-        assert!((Summary::of(&words(50, 50), 50).psi(&words(30, 10)).unwrap() - expected).abs() < 1e-12);
+        assert!((Summary::new(&words(50, 50), 50).psi(&words(30, 10)).unwrap() - expected).abs() < 1e-12);
     }
 }

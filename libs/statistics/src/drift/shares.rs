@@ -20,7 +20,7 @@ pub enum BinShares {
 
 impl BinShares {
     /// `None` if either side has no values, or if they are of different kinds.
-    pub fn of(reference: &Summary, current: &ColumnValues) -> Option<Self> {
+    pub fn new(reference: &Summary, current: &ColumnValues) -> Option<Self> {
         match (reference, current) {
             (Summary::Numbers(bins), ColumnValues::Numbers(numbers)) => histogram(bins, &sorted(numbers)),
             (Summary::Numbers(_), ColumnValues::Categories(_)) => None,
@@ -104,7 +104,7 @@ mod tests {
         let ramp = (0..2_400).map(|number| f64::from(number) / 7.0).collect();
         let counts = (0..3_000).map(|number| f64::from(number % 30)).collect();
         for values in [prices, ramp, counts].map(ColumnValues::Numbers) {
-            let Some(BinShares::Numbers { bins, .. }) = BinShares::of(&Summary::of(&values, 64), &values)
+            let Some(BinShares::Numbers { bins, .. }) = BinShares::new(&Summary::new(&values, 64), &values)
             else {
                 unreachable!()
             };
@@ -119,7 +119,7 @@ mod tests {
             |name: &str| ColumnValues::Categories([("car".to_owned(), 30), (name.to_owned(), 10)].into());
         let named = [("car", [0.75, 0.75]), ("bus", [0.25, 0.0]), ("tram", [0.0, 0.25])];
         let named = named.map(|(name, shares)| (name.to_owned(), shares)).to_vec();
-        let found = BinShares::of(&Summary::of(&words("bus"), 64), &words("tram"));
+        let found = BinShares::new(&Summary::new(&words("bus"), 64), &words("tram"));
         assert_eq!(found, Some(BinShares::Categories { named, other: [0.0; 2] }));
     }
 }

@@ -52,18 +52,18 @@ pub enum Summary {
 
 impl Summary {
     /// Summarizes values in about `bins` bins. Numbers with few distinct values are categories.
-    pub fn of(values: &ColumnValues, bins: usize) -> Self {
+    pub fn new(values: &ColumnValues, bins: usize) -> Self {
         if let ColumnValues::Numbers(numbers) = values
             && has_more_values(numbers, WORDS_MAX)
             && let found @ [_, _, ..] = &in_bins(&sorted(numbers), bins)[..]
         {
             return Self::Numbers(found.to_vec());
         }
-        Self::of_categories(values, bins)
+        Self::from_categories(values, bins)
     }
 
-    /// Like [`Self::of`], for values that are categories even if they are many numbers, such as postal codes.
-    pub fn of_categories(values: &ColumnValues, bins: usize) -> Self {
+    /// Like [`Self::new`], for values that are categories even if they are many numbers, such as postal codes.
+    pub fn from_categories(values: &ColumnValues, bins: usize) -> Self {
         in_categories(&category_counts(values), bins * CATEGORIES_PER_BIN)
     }
 
@@ -384,7 +384,7 @@ mod tests {
 
     fn drifted(reference: &[ColumnValues], rows: u64, current: &[ColumnValues]) -> Vec<bool> {
         let verdict = |(reference, current): (&ColumnValues, &ColumnValues)| {
-            let found = Summary::of(reference, 64).drift(rows, current).unwrap();
+            let found = Summary::new(reference, 64).drift(rows, current).unwrap();
             found.is_some_and(|found| found.beyond_chance(7).has_drifted)
         };
         reference.iter().zip(current).map(verdict).collect()
@@ -415,7 +415,7 @@ mod tests {
             };
             let mut reference = scaled(1, 1.0);
             reference[..outliers].fill(1e15 * scale);
-            let summary = Summary::of(&ColumnValues::Numbers(reference), 64);
+            let summary = Summary::new(&ColumnValues::Numbers(reference), 64);
             summary.drift(5_000, &ColumnValues::Numbers(scaled(2, 1.25))).unwrap().unwrap()
         };
         for (scale, outliers) in [(1.0, 0), (1e-14, 0), (1e9, 0), (1.0, 3)] {
@@ -428,7 +428,7 @@ mod tests {
     fn one_row_of_a_new_category_is_no_drift() {
         let known = [("car".to_owned(), 300), ("bus".to_owned(), 200)];
         let current = known.iter().cloned().chain([("tram".to_owned(), 1)]).collect();
-        let found = Summary::of(&ColumnValues::Categories(known.into()), 64)
+        let found = Summary::new(&ColumnValues::Categories(known.into()), 64)
             .drift(500, &ColumnValues::Categories(current));
         assert!(!found.unwrap().unwrap().has_drifted);
     }
@@ -440,7 +440,7 @@ mod tests {
                 counts.iter().map(|(word, count)| ((*word).to_owned(), *count)).collect(),
             )
         };
-        let reference = Summary::of(&words(&[("DE", 30_000), ("FR", 20_000)]), 64);
+        let reference = Summary::new(&words(&[("DE", 30_000), ("FR", 20_000)]), 64);
         let found = reference.drift(50_000, &words(&[("DE", 48), ("FR", 32), ("de", 20)])).unwrap().unwrap();
         assert!(found.is_alarming(100), "{found:?}");
     }
@@ -448,7 +448,7 @@ mod tests {
     #[test]
     fn a_summary_is_bounded_and_holds_no_value_of_a_few_rows() {
         let incomes: Vec<f64> = (0..203).map(|row| (scrambled(row) >> 40) as f64).collect();
-        let Summary::Numbers(bins) = Summary::of(&ColumnValues::Numbers(incomes.clone()), 64) else {
+        let Summary::Numbers(bins) = Summary::new(&ColumnValues::Numbers(incomes.clone()), 64) else {
             unreachable!()
         };
         assert_eq!((bins.len(), total(&bins)), (40, 203.0));
@@ -457,7 +457,7 @@ mod tests {
         let counts = [("common".to_owned(), 900), ("rare".to_owned(), 4), ("x".repeat(101), 5)];
         let named = BTreeMap::from([("common".to_owned(), 900)]);
         assert_eq!(
-            Summary::of(&ColumnValues::Categories(counts.into()), 64),
+            Summary::new(&ColumnValues::Categories(counts.into()), 64),
             Summary::Categories { named, other: 9 }
         );
     }
@@ -472,7 +472,7 @@ mod tests {
             for (reference, current, has_drifted) in
                 [(&double, &single, false), (&single, &double, false), (&single, &shifted, true)]
             {
-                let summary = Summary::of(&ColumnValues::Numbers(reference.clone()), 64);
+                let summary = Summary::new(&ColumnValues::Numbers(reference.clone()), 64);
                 let current = ColumnValues::Numbers(current.clone());
                 let current = summary.in_common_precision(&current);
                 assert_eq!(
@@ -494,7 +494,7 @@ mod tests {
             });
             ColumnValues::Categories(counts)
         };
-        let reference = Summary::of(&shops(0..900), 64);
+        let reference = Summary::new(&shops(0..900), 64);
         let has_drifted = |current| reference.drift(900, &current).unwrap().unwrap().has_drifted;
         assert!(has_drifted(ColumnValues::Categories([("unknown".to_owned(), 600)].into())));
         assert!(!has_drifted(shops(900..1_500)));

@@ -127,7 +127,7 @@ pub fn compare(
 ) -> Result<ArmComparison, InferenceError> {
     metric.check()?;
     let (control_total, arm_total) = shared_totals(control, arm)?;
-    let repetition = Repetition::of(&[control, arm], metric.bounds().unwrap_or((0.0, 1.0)))?;
+    let repetition = Repetition::new(&[control, arm], metric.bounds().unwrap_or((0.0, 1.0)))?;
     let units = repetition.units.round() as u64;
     let needed = observations_needed(control, arm)?.max(AsymptoticSequence::OBSERVATIONS_MIN);
     let large = units >= AsymptoticSequence::UNITS_MIN

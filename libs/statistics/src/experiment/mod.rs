@@ -135,7 +135,7 @@ impl ArmResult {
 
     fn wins(&self) -> bool {
         let guardrails = self.guardrails.iter().map(|guardrail| &guardrail.verdict);
-        self.better.verdict == Verdict::Pass && Verdict::of_all(guardrails) == Verdict::Pass
+        self.better.verdict == Verdict::Pass && Verdict::from_all(guardrails) == Verdict::Pass
     }
 
     fn advantage(&self) -> f64 {

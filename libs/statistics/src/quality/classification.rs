@@ -338,7 +338,7 @@ impl ClassSample {
     pub(super) fn ranking(&self, scores: &[f64], class: usize) -> Ranking {
         let width = self.width();
         let column = class - usize::from(self.is_binary());
-        Ranking::of(
+        Ranking::new(
             self.labels.len(),
             |row| scores[row * width + column],
             |row| usize::from(self.labels[row]) == class,

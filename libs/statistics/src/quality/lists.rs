@@ -52,7 +52,7 @@ impl ListScores {
     /// without an item has none. A request without any gain scores 0, because leaving it out would favour a version with
     /// fewer clicks.
     #[must_use]
-    pub fn of(items: &[(usize, f64)], k: usize) -> Self {
+    pub fn new(items: &[(usize, f64)], k: usize) -> Self {
         let counted = || items.iter().copied().take_while(|(rank, _)| *rank <= k);
         let has_item_without_gain = items.iter().any(|(_, gain)| *gain == 0.0);
         let Some((first, _)) = counted().find(|(_, gain)| *gain > 0.0) else {
@@ -119,7 +119,7 @@ pub fn compare(sides: [&[DrawnList]; 2]) -> ListComparison {
         let most = if Task::Ranking.metrics()[metric] == Metric::Ndcg { f64::MAX } else { 1.0 };
         Ok(Estimate::normal(estimate, variance.sqrt(), -most, most))
     });
-    let units = measured.each_ref().map(|side| Units::of(side.iter().map(|(list, _)| list.unit)));
+    let units = measured.each_ref().map(|side| Units::new(side.iter().map(|(list, _)| list.unit)));
     let of_side =
         |side: usize| metrics(&Vec::from_iter(measured[side].iter().map(|(_, it)| *it)), &units[side]);
     ListComparison {
@@ -177,7 +177,7 @@ mod tests {
                 let place = if random.random_bool(skill) { 0 } else { random.random_range(0..10) };
                 let gain = f64::from(random.random_bool(readiness / (place + 1) as f64));
                 lists.push(DrawnList {
-                    scores: Some(ListScores::of(&[(place + 1, gain)], 10)),
+                    scores: Some(ListScores::new(&[(place + 1, gain)], 10)),
                     has_failed: false,
                     epoch: random.random_range(0..2),
                     unit,
@@ -191,15 +191,15 @@ mod tests {
     fn an_erased_item_moves_no_other() {
         let whole = [(1, 0.0), (2, 0.0), (3, 1.0), (4, 3.0)];
         for k in 1..=4 {
-            assert_eq!(ListScores::of(&whole[2..], k).values, ListScores::of(&whole, k).values);
+            assert_eq!(ListScores::new(&whole[2..], k).values, ListScores::new(&whole, k).values);
         }
-        assert_eq!(ListScores::of(&whole[2..3], 4).values, [0.5, 1.0 / 3.0, 1.0]);
+        assert_eq!(ListScores::new(&whole[2..3], 4).values, [0.5, 1.0 / 3.0, 1.0]);
     }
 
     #[test]
     fn both_rankers_have_the_scale_of_the_baseline() {
         let rated = |stars: f64| {
-            let scores = Some(ListScores::of(&[(1, stars), (2, stars)], 2));
+            let scores = Some(ListScores::new(&[(1, stars), (2, stars)], 2));
             Vec::from_iter((0..30).map(|unit| DrawnList { scores, has_failed: false, epoch: 0, unit }))
         };
         for (stars, expected) in [(1.0, 0.25), (4.0, 1.0), (5.0, 1.25)] {

@@ -37,7 +37,11 @@ fn ordered_bits(score: f64) -> u64 {
 
 impl Ranking {
     /// There must be fewer than 2³¹ rows.
-    pub(super) fn of(rows: usize, score: impl Fn(usize) -> f64, is_in_class: impl Fn(usize) -> bool) -> Self {
+    pub(super) fn new(
+        rows: usize,
+        score: impl Fn(usize) -> f64,
+        is_in_class: impl Fn(usize) -> bool,
+    ) -> Self {
         let row_bits = usize::BITS - rows.leading_zeros() + 1;
         let mask = (1 << row_bits) - 1;
         let mut lost = 0;
@@ -184,7 +188,7 @@ mod tests {
             let precision =
                 mean(&|own| 1.0 / (1.0 + count(&outside, &|it| it >= own) / count(&inside, &|it| it >= own)));
 
-            let ranking = Ranking::of(90, |row| scores[row], is_in_class);
+            let ranking = Ranking::new(90, |row| scores[row], is_in_class);
             let mut terms = [0.0; 90];
             assert!((ranking.auc(&mut terms, 1.0) - auc).abs() < 1e-12, "{seed}");
             assert!((ranking.average_precision(&mut terms, 1.0) - precision).abs() < 1e-12, "{seed}");

@@ -239,7 +239,7 @@ pub enum UnusableCause {
 
 impl UnusableLabels {
     #[must_use]
-    pub fn of(usable: u64, causes: &[(UnusableCause, u64)]) -> Self {
+    pub fn new(usable: u64, causes: &[(UnusableCause, u64)]) -> Self {
         let most = causes.iter().filter(|(_, count)| *count > 0).max_by_key(|(_, count)| *count);
         Self {
             count: causes.iter().map(|(_, count)| count).sum(),

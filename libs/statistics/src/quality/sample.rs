@@ -268,7 +268,7 @@ mod tests {
         let once = binary(&scores, &labels).metrics(&Units::default());
         let scores: Vec<f64> = scores.iter().flat_map(|score| [*score; 5]).collect();
         let labels: Vec<u16> = labels.iter().flat_map(|label| [*label; 5]).collect();
-        let repeated = binary(&scores, &labels).metrics(&Units::of((0..400).map(|row| row / 5)));
+        let repeated = binary(&scores, &labels).metrics(&Units::new((0..400).map(|row| row / 5)));
         for (metric, estimate) in repeated {
             let [one, other] = [estimate.unwrap(), once[&metric].clone().unwrap()]
                 .map(|it| it.interval(Alpha::FIVE_PERCENT));

@@ -15,7 +15,7 @@ pub struct Units {
 impl Units {
     /// Takes the unit of each row. The rows of one unit must be adjacent.
     #[must_use]
-    pub fn of(units: impl Iterator<Item = u64>) -> Self {
+    pub fn new(units: impl Iterator<Item = u64>) -> Self {
         let mut ends = Vec::new();
         let mut previous = None;
         let mut rows = 0;

@@ -30,7 +30,7 @@ pub struct MeanEstimate {
 impl MeanEstimate {
     /// Estimate for one arm over all strata. It uses the variance between clusters, so it is valid however
     /// often units repeat themselves.
-    pub fn of_arm(sums: &ArmSums) -> Result<Self, InferenceError> {
+    pub fn from_arm(sums: &ArmSums) -> Result<Self, InferenceError> {
         let mut clusters: BTreeMap<u8, Moments> = BTreeMap::new();
         for (_, cluster, moments) in sums.cells() {
             clusters.entry(cluster).or_default().merge(moments)?;
@@ -239,7 +239,7 @@ mod tests {
                     sums.observe(Stratum(unit % 3), unit as u8, Fixed::from_bool(unit < 20)).unwrap();
                 }
             }
-            MeanEstimate::of_arm(&sums).unwrap()
+            MeanEstimate::from_arm(&sums).unwrap()
         };
         let once = of(1);
         let often = of(50);

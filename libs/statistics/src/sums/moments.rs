@@ -99,7 +99,7 @@ impl Moments {
 mod tests {
     use super::*;
 
-    fn of(values: &[f64]) -> Moments {
+    fn moments_of(values: &[f64]) -> Moments {
         let mut moments = Moments::default();
         for value in values {
             moments.observe(Fixed::from_f64(*value).unwrap()).unwrap();
@@ -109,17 +109,17 @@ mod tests {
 
     #[test]
     fn mean_and_variance_of_a_handful_of_numbers() {
-        let moments = of(&[2.0, 4.0, 4.0, 4.0, 5.0, 5.0, 7.0, 9.0]);
+        let moments = moments_of(&[2.0, 4.0, 4.0, 4.0, 5.0, 5.0, 7.0, 9.0]);
         assert_eq!((moments.count(), moments.sum()), (8, 40.0));
         assert_eq!(moments.mean(), Some(5.0));
         assert!((moments.variance().unwrap() - 32.0 / 7.0).abs() < 1e-14);
-        assert_eq!(of(&[]).mean(), None);
-        assert_eq!(of(&[3.0]).variance(), None);
+        assert_eq!(moments_of(&[]).mean(), None);
+        assert_eq!(moments_of(&[3.0]).variance(), None);
     }
 
     #[test]
     fn a_small_spread_around_a_large_mean_survives() {
-        let moments = of(&[1e7, 1e7 + 0.5, 1e7 + 1.0]);
+        let moments = moments_of(&[1e7, 1e7 + 0.5, 1e7 + 1.0]);
         assert_eq!(moments.variance(), Some(0.25));
     }
 

@@ -30,7 +30,7 @@ pub struct Repetition {
 impl Repetition {
     /// Computes the repetition for values between `lower` and `upper`. Without finite bounds, only `units` is
     /// meaningful.
-    pub fn of(arms: &[&ArmSums], (lower, upper): (f64, f64)) -> Result<Self, InferenceError> {
+    pub fn new(arms: &[&ArmSums], (lower, upper): (f64, f64)) -> Result<Self, InferenceError> {
         let strata = arms.iter().map(|sums| sums.strata()).collect::<Result<Vec<_>, _>>()?;
         let scaled = |sum: f64, count: u64| (sum - lower * count as f64) / (upper - lower);
         let mut clusters = vec![[Cluster::default(); CLUSTERS]; arms.len()];
@@ -118,7 +118,7 @@ mod tests {
     fn units_that_repeat_themselves_count_once() {
         let control = units(&[(0, 100); 10]);
         let lucky = units(&[(0, 100), (0, 100), (100, 100), (0, 100), (0, 100), (0, 100)]);
-        let repetition = Repetition::of(&[&control, &lucky], COINS).unwrap();
+        let repetition = Repetition::new(&[&control, &lucky], COINS).unwrap();
         assert_near(repetition.units, 6.0);
         assert_near(repetition.design_effect, 100.0);
     }
@@ -126,7 +126,7 @@ mod tests {
     #[test]
     fn independent_rewards_of_few_units_count_each() {
         let even = units(&[(9, 100), (11, 100), (13, 100), (7, 100), (10, 100)]);
-        let repetition = Repetition::of(&[&even, &even], COINS).unwrap();
+        let repetition = Repetition::new(&[&even, &even], COINS).unwrap();
         assert_near(repetition.units, 5.0);
         assert!(repetition.design_effect < 1.6, "{repetition:?}");
     }
@@ -134,13 +134,13 @@ mod tests {
     #[test]
     fn where_nothing_succeeds_each_unit_counts_once() {
         let none = units(&[(0, 50); 5]);
-        assert_near(Repetition::of(&[&none, &none], COINS).unwrap().design_effect, 50.0);
+        assert_near(Repetition::new(&[&none, &none], COINS).unwrap().design_effect, 50.0);
     }
 
     #[test]
     fn units_that_come_once_count_whole() {
         let once = units(&[(1, 1), (0, 1), (0, 1), (0, 1)].repeat(30));
-        let repetition = Repetition::of(&[&once, &once], COINS).unwrap();
+        let repetition = Repetition::new(&[&once, &once], COINS).unwrap();
         assert_eq!(repetition.design_effect, 1.0);
         assert_eq!(repetition.units, 120.0);
     }
@@ -149,7 +149,7 @@ mod tests {
     fn sums_that_tell_no_units_apart_are_taken_as_they_are() {
         let mut sums = ArmSums::default();
         (0..40).for_each(|place| sums.observe(Stratum(1), 0, Fixed::from_bool(place < 9)).unwrap());
-        let repetition = Repetition::of(&[&sums, &sums], COINS).unwrap();
+        let repetition = Repetition::new(&[&sums, &sums], COINS).unwrap();
         assert_eq!(repetition, Repetition { units: 40.0, design_effect: 1.0, per_unit: 1.0 });
     }
 }

@@ -95,7 +95,7 @@ impl fmt::Display for Verdict {
 impl Verdict {
     /// Combines the verdicts of several gates. Fails if any gate fails, and passes if all pass or if there
     /// are none. Otherwise returns the first inconclusive verdict.
-    pub fn of_all<'verdict>(verdicts: impl IntoIterator<Item = &'verdict Self>) -> Self {
+    pub fn from_all<'verdict>(verdicts: impl IntoIterator<Item = &'verdict Self>) -> Self {
         let mut together = Self::Pass;
         for verdict in verdicts {
             match (verdict, &together) {
@@ -214,7 +214,7 @@ mod tests {
             (vec![open(), Verdict::Pass, Verdict::Fail], Verdict::Fail),
         ];
         for (verdicts, together) in table {
-            assert_eq!(Verdict::of_all(&verdicts), together, "{verdicts:?}");
+            assert_eq!(Verdict::from_all(&verdicts), together, "{verdicts:?}");
         }
     }
 

@@ -169,7 +169,7 @@ pub struct PairedAdvantage {
 impl PairedAdvantage {
     /// Takes the candidate's metric minus the stable version's, and the ends of its 95% interval.
     #[must_use]
-    pub fn of(metric: Metric, [difference, low, high]: [f64; 3], labels: u64) -> Self {
+    pub fn new(metric: Metric, [difference, low, high]: [f64; 3], labels: u64) -> Self {
         let value = if metric.is_better_if_larger() == Some(true) { difference } else { -difference };
         Self { value, standard_error: standard_error_of(low, high), labels, is_share: metric.is_share() }
     }

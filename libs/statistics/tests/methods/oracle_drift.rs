@@ -34,7 +34,7 @@ fn distances_are_those_of_the_reference() {
         let (input, Some(expected)) = (&case["input"], case["expected"].get("evidently")) else { continue };
         // Repeating all rows keeps distances the same. Above 1,000 rows, the distances decide.
         let reference = repeated(&values(input, "reference"), 10);
-        let found = Summary::of(&reference, BINS).drift(2_000, &values(input, "current")).unwrap().unwrap();
+        let found = Summary::new(&reference, BINS).drift(2_000, &values(input, "current")).unwrap().unwrap();
         // Within a bin, the summary does not know the distribution.
         let (distance, lost) = match reference {
             ColumnValues::Numbers(_) => (&expected["ks_statistic"], 1.2 / BINS as f64),

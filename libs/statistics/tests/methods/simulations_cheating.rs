@@ -173,7 +173,7 @@ fn rankers(random: &mut StdRng, trick: Trick, metric: Metric) -> Measurement {
             shown = vec![f64::from(shown[0] > 1.0), 0.0, 0.0];
         }
         let is_bad = shown.iter().all(|gain| *gain == 0.0);
-        let scores = ListScores::of(&Vec::from_iter((1..).zip(shown)), 3);
+        let scores = ListScores::new(&Vec::from_iter((1..).zip(shown)), 3);
         DrawnList {
             scores: (!(trick == Trick::DropsRequests && is_bad)).then_some(scores),
             // The stable version answers in its place, and earns these labels.
@@ -201,7 +201,7 @@ fn passes((account, stable, difference): Measurement, metric: Metric, margin: f6
     assert!(stable.is_ok(), "{metric:?}: {stable:?}");
     let difference = difference.map_or(Difference::UndefinedForCandidate, |found| {
         let interval = found.interval(ALPHA);
-        Difference::Known(PairedAdvantage::of(
+        Difference::Known(PairedAdvantage::new(
             metric,
             [found.value, interval.lower(), interval.upper()],
             account.compared,

@@ -87,20 +87,20 @@ fn estimates([baseline, candidate]: [LabelledSample; 2], units: &Units) -> Vec<(
 
 /// The sample with these of its rows.
 fn taken(sample: &LabelledSample, rows: &[usize]) -> LabelledSample {
-    fn of<T: Copy>(all: &[T], rows: &[usize]) -> Vec<T> {
+    fn select_rows<T: Copy>(all: &[T], rows: &[usize]) -> Vec<T> {
         rows.iter().map(|row| all[*row]).collect()
     }
     match sample {
         LabelledSample::Numbers(NumberSample { labels, predictions }) => {
             LabelledSample::Numbers(NumberSample {
-                labels: of(labels, rows),
-                predictions: of(predictions, rows),
+                labels: select_rows(labels, rows),
+                predictions: select_rows(predictions, rows),
             })
         }
         LabelledSample::Classes(sample) => LabelledSample::Classes(ClassSample {
-            labels: of(&sample.labels, rows),
-            predicted: Ok(of(sample.predicted.as_ref().unwrap(), rows)),
-            scores: Ok(of(sample.scores.as_ref().unwrap(), rows)),
+            labels: select_rows(&sample.labels, rows),
+            predicted: Ok(select_rows(sample.predicted.as_ref().unwrap(), rows)),
+            scores: Ok(select_rows(sample.scores.as_ref().unwrap(), rows)),
             ..sample.clone()
         }),
     }
@@ -119,7 +119,7 @@ fn assert_coverage(seed: u64, repeats: usize, draw: impl Fn(&mut StdRng, usize) 
             let rows: Vec<usize> =
                 (0..ROWS).flat_map(|row| std::iter::repeat_n(row, 1 + row % repeats)).collect();
             samples = samples.map(|sample| taken(&sample, &rows));
-            units = Units::of(rows.iter().map(|row| *row as u64));
+            units = Units::new(rows.iter().map(|row| *row as u64));
         }
         for (index, (_, estimate)) in estimates(samples, &units).iter().enumerate() {
             covered[index] +=

@@ -30,7 +30,7 @@ fn difference(
 ) -> Option<PairedAdvantage> {
     let difference = candidate.differences(stable, &Units::default()).remove(&metric)?.ok()?;
     let interval = difference.interval(ALPHA);
-    Some(PairedAdvantage::of(metric, [difference.value, interval.lower(), interval.upper()], labels as u64))
+    Some(PairedAdvantage::new(metric, [difference.value, interval.lower(), interval.upper()], labels as u64))
 }
 
 fn advantage([stable, candidate]: &[LabelledSample; 2], metric: Metric, labels: usize) -> PairedAdvantage {
@@ -238,8 +238,11 @@ fn money_passes(frauds: u64, sigma: f64, caught_by_candidate: f64) -> f64 {
         let difference =
             sample(caught_by_candidate).difference(&sample(0.7), &Units::default(), Some(frauds)).unwrap();
         let interval = difference.interval(ALPHA);
-        let advantage =
-            PairedAdvantage::of(metric, [difference.value, interval.lower(), interval.upper()], 200 * frauds);
+        let advantage = PairedAdvantage::new(
+            metric,
+            [difference.value, interval.lower(), interval.upper()],
+            200 * frauds,
+        );
         quality(advantage, 0.05, ALPHA).verdict == Verdict::Pass
     };
     let passed = (0..ROUNDS).map(|_| usize::from(passes())).sum::<usize>() as f64 / ROUNDS as f64;

@@ -23,7 +23,7 @@ const NAN_IS_MISSING: u8 = 8;
 struct Section<'a>(HashMap<&'a str, &'a str>);
 
 impl<'a> Section<'a> {
-    fn of(text: &'a str) -> Self {
+    fn new(text: &'a str) -> Self {
         Self(text.lines().map(|line| line.split_once('=').unwrap_or((line, ""))).collect())
     }
 
@@ -62,8 +62,8 @@ pub fn read_lightgbm(bytes: &[u8]) -> Result<Booster, TreeError> {
     if !has_parameters && trailer.contains("\nparameters:") {
         return Err(invalid(CUT_OFF));
     }
-    let mut sections = model.split("\nTree=").map(Section::of);
-    let header = sections.next().unwrap_or_else(|| Section::of(""));
+    let mut sections = model.split("\nTree=").map(Section::new);
+    let header = sections.next().unwrap_or_else(|| Section::new(""));
     if !VERSIONS.contains(&header.text("version")) {
         return Err(unsupported("its format is newer than that of LightGBM 4"));
     }

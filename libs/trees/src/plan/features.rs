@@ -227,7 +227,7 @@ impl Block {
     }
 
     /// The feature of a single value; `None` if it is refused. The block must not have terms.
-    pub(super) fn of_value(&self, value: Value<'_>, slot: impl Fn(usize) -> Option<u32>) -> Option<f64> {
+    pub(super) fn for_value(&self, value: Value<'_>, slot: impl Fn(usize) -> Option<u32>) -> Option<f64> {
         let number = match &self.source {
             Source::Table(table) => table.value(slot(table.lookup)?),
             _ => value.number(),

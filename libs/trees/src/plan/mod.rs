@@ -169,7 +169,7 @@ impl Plan {
         for first in rows.clone().step_by(chunk_rows) {
             let mut chunk =
                 Chunk::new(self, &columns[..self.columns], first..rows.end.min(first + chunk_rows))?;
-            self.score_chunk(&mut chunk, scores).map_err(|refusal| self.of_input(refusal, &chunk))?;
+            self.score_chunk(&mut chunk, scores).map_err(|refusal| self.for_input(refusal, &chunk))?;
         }
         Ok(())
     }
@@ -183,7 +183,7 @@ impl Plan {
     }
 
     /// Follows the refusal of an added column back to an input.
-    fn of_input(&self, refusal: Refusal, chunk: &Chunk<'_>) -> Refusal {
+    fn for_input(&self, refusal: Refusal, chunk: &Chunk<'_>) -> Refusal {
         let back = |column: usize, added: &Added| match &added.computation {
             _ if !added.columns.contains(&column) => column,
             Computation::Projection(projection) => projection.features.largest_column(chunk),
@@ -206,7 +206,7 @@ impl Plan {
     /// The features that the first member of such a plan makes of one row. Those of a refused value are NaN.
     pub fn features_of(&self, row: &[Value<'_>]) -> Vec<f64> {
         let slots: Vec<_> = self.lookups.iter().map(|lookup| lookup.slot(row[lookup.column]).ok()).collect();
-        let number = |block: &Block| block.of_value(row[block.column], |lookup| slots[lookup]);
+        let number = |block: &Block| block.for_value(row[block.column], |lookup| slots[lookup]);
         self.model.members[0].features.blocks.iter().map(|block| number(block).unwrap_or(f64::NAN)).collect()
     }
 }

@@ -46,7 +46,7 @@ impl Probes<'_> {
     pub fn refuses(&self, value: Value<'_>) -> bool {
         let slot = |index: usize| self.lookups.iter().find(|(own, _)| *own == index)?.1.slot(value).ok();
         self.lookups.iter().any(|(_, lookup)| lookup.slot(value).is_err())
-            || self.refusing.iter().any(|block| block.of_value(value, slot).is_none())
+            || self.refusing.iter().any(|block| block.for_value(value, slot).is_none())
             || self.tables.iter().any(|tables| slot(tables.lookup).is_some_and(|slot| tables.refuses(slot)))
     }
 }

@@ -83,9 +83,9 @@ async fn require_answer(server: String, channel: Channel) -> Result<(), ClientEr
 }
 
 async fn connect_to(server: String) -> Result<Channel, ClientError> {
-    let mut credentials = UserAuth::of(&server)?;
+    let mut credentials = UserAuth::new(&server)?;
     if credentials.token.is_none() && server.starts_with(HTTPS) && has_joined_since(&server).await {
-        credentials = UserAuth::of(&server)?;
+        credentials = UserAuth::new(&server)?;
     }
     connect_with(&server, &credentials).await
 }
@@ -95,7 +95,7 @@ async fn has_joined_since(server: &str) -> bool {
     let lookup = async {
         let login = Login::read().ok()??;
         let credentials = login.clone().credentials().ok()?;
-        let known = known_nodes::KnownNodes::of(&login).servers(&login);
+        let known = known_nodes::KnownNodes::new(&login).servers(&login);
         let connect = |server: String| {
             let credentials = &credentials;
             async move { connect_with(&server, credentials).await }
@@ -189,7 +189,7 @@ pub async fn admin(server: &str) -> Result<AdminClient<Channel>, ClientError> {
 /// Returns a client for another node, with the scheme and credentials that are used for `server`.
 pub async fn admin_at(server: &str, address: &str) -> Result<AdminClient<Channel>, ClientError> {
     let scheme = if server.starts_with(HTTPS) { HTTPS } else { "" };
-    let credentials = UserAuth::of(any_node::servers(server).first().unwrap_or(&server))?;
+    let credentials = UserAuth::new(any_node::servers(server).first().unwrap_or(&server))?;
     let channel = connect_with(&format!("{scheme}{address}"), &credentials).await?;
     Ok(AdminClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }

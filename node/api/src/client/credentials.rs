@@ -22,7 +22,7 @@ const LOGIN_FILE: &str = "login.json";
 pub fn default_server() -> String {
     // An invalid login is reported when it is used.
     let login = Login::read().ok().flatten();
-    login.map_or_else(|| DEFAULT_SERVER.to_owned(), |login| KnownNodes::of(&login).servers(&login).join(","))
+    login.map_or_else(|| DEFAULT_SERVER.to_owned(), |login| KnownNodes::new(&login).servers(&login).join(","))
 }
 
 #[derive(Debug, Clone, Default)]
@@ -58,7 +58,7 @@ pub struct Login {
 
 impl UserAuth {
     /// Finds the user's credentials for a server.
-    pub fn of(server: &str) -> Result<Self, ClientError> {
+    pub fn new(server: &str) -> Result<Self, ClientError> {
         let login = Login::read()?.filter(|login| login.holds_for(server));
         let of_login = login.map(Login::credentials).transpose()?;
         let mut credentials = match (token_from_environment(), of_login, secrets()?) {
@@ -68,7 +68,7 @@ impl UserAuth {
                 Self { token: Some(token), is_explicit: true, authorities, ..Self::default() }
             }
             (_, Some(of_login), _) => of_login,
-            (_, _, Some(known)) => Self::of_secrets(&known.secrets, known.is_explicit)?,
+            (_, _, Some(known)) => Self::from_secrets(&known.secrets, known.is_explicit)?,
             _ => Self::default(),
         };
         if let Some(file) = variable("STARLING_CA") {
@@ -79,7 +79,7 @@ impl UserAuth {
     }
 
     /// Derives the credentials of an administrator from the cluster's secrets.
-    pub fn of_secrets(secrets: &[ClusterSecret], is_explicit: bool) -> Result<Self, ClientError> {
+    pub fn from_secrets(secrets: &[ClusterSecret], is_explicit: bool) -> Result<Self, ClientError> {
         let authorities = authorities(secrets)?.into_iter().map(|authority| authority.certificate);
         Ok(Self {
             token: secrets.first().map(tokens::of_secret),
@@ -111,7 +111,7 @@ impl Login {
 
     /// Whether the user has logged in at this server, or at another node of its cluster.
     pub fn holds_for(&self, server: &str) -> bool {
-        self.server == server.trim_end_matches('/') || KnownNodes::of(self).have(server)
+        self.server == server.trim_end_matches('/') || KnownNodes::new(self).have(server)
     }
 
     /// If the file with the cluster's secret can be read, derives the token from it again.
@@ -119,7 +119,7 @@ impl Login {
         let secrets = self.secret_file.as_ref().and_then(|file| fs::read_to_string(file).ok());
         let (mut credentials, named) = match secrets.and_then(|text| ClusterSecret::read_all(&text).ok()) {
             // The stored authority may belong to an older secret.
-            Some(secrets) => (UserAuth::of_secrets(&secrets, true)?, self.ca),
+            Some(secrets) => (UserAuth::from_secrets(&secrets, true)?, self.ca),
             None => {
                 let credentials = UserAuth { token: Some(self.token), ..UserAuth::default() };
                 (credentials, self.authority + &self.ca)

@@ -38,7 +38,7 @@ struct KnownNode {
 
 impl KnownNodes {
     /// Returns the nodes for this login; none before a command has learnt them.
-    pub fn of(login: &Login) -> Self {
+    pub fn new(login: &Login) -> Self {
         let stored = private_file::path(FILE).and_then(|path| private_file::read(&path).ok().flatten());
         let stored: Option<Self> = stored.and_then(|text| serde_json::from_str(&text).ok());
         stored.filter(|stored| stored.login == login.server).unwrap_or_default()
@@ -91,7 +91,7 @@ pub async fn refresh(login: &Login, channel: Channel) -> KnownNodes {
         .map(|node| KnownNode { grpc: node.grpc_address, rest: node.rest_address })
         .collect();
     let known = if nodes.is_empty() {
-        KnownNodes { login: login.server.clone(), ..KnownNodes::of(login) }
+        KnownNodes { login: login.server.clone(), ..KnownNodes::new(login) }
     } else {
         KnownNodes { login: login.server.clone(), nodes }
     };
@@ -106,7 +106,7 @@ pub async fn refresh_if_stale(server: &str, channel: &Channel) {
     let Some(login) = Login::read().ok().flatten().filter(|login| login.holds_for(server)) else { return };
     let is_fresh =
         private_file::path(FILE).is_some_and(|path| age(&path).is_some_and(|age| age < REFRESH_EVERY));
-    let is_known = KnownNodes::of(&login).login == login.server;
+    let is_known = KnownNodes::new(&login).login == login.server;
     if !is_fresh || !is_known {
         refresh(&login, channel.clone()).await;
     }

@@ -56,7 +56,7 @@ impl<'a> Example<'a> {
         Self { schema, sample, places, binary: Vec::new() }
     }
 
-    pub fn of_response(schema: &'a RequestSchema, response: ModelSampleResponse) -> Self {
+    pub fn from_response(schema: &'a RequestSchema, response: ModelSampleResponse) -> Self {
         Self { binary: response.binary_inputs, ..Self::new(schema, response.inputs) }
     }
 

@@ -74,7 +74,7 @@ fn targets(schema: &RequestSchema) -> impl Iterator<Item = usize> {
 impl MessageLayout {
     /// `maps` list fields with the input that they feed, and `keep` is `None` for all fields. If a name is repeated, its
     /// last field counts.
-    pub fn of(
+    pub fn new(
         names: &[&str],
         schema: &RequestSchema,
         maps: &[(Vec<String>, String)],

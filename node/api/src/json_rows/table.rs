@@ -261,7 +261,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         let texts = |field: &SentField<'_, '_>| {
             let mut raw = Vec::new();
             for value in &field.values {
-                bytes_elements::push(&mut raw, ItemId::of_json(*value).text().unwrap_or(MISSING_TEXT));
+                bytes_elements::push(&mut raw, ItemId::from_json(*value).text().unwrap_or(MISSING_TEXT));
             }
             raw.into()
         };

@@ -233,7 +233,7 @@ fn decode_input(input: InputJson, binary: &mut Binary) -> Result<(InferInputTens
         (Some(_), Some(_)) => return Err(wrong("has both data and binary_data_size".into())),
         (None, None) if parameters.has(SHARED_MEMORY_REGION) => {
             return Err(RequestError::Unsupported(
-                Unsupported::SharedMemory.of(&format!("input '{name}'")).to_string(),
+                Unsupported::SharedMemory.error_for(&format!("input '{name}'")).to_string(),
             ));
         }
         (None, None) => return Err(wrong("has neither data nor binary_data_size".into())),

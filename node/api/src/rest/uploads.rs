@@ -40,7 +40,7 @@ pub struct FormPart {
 
 impl<'a> Upload<'a> {
     /// Decides by the content type and the bytes; `None` for JSON, also if it is broken.
-    pub fn of(headers: &'a HeaderMap, body: &[u8]) -> Option<Self> {
+    pub fn new(headers: &'a HeaderMap, body: &[u8]) -> Option<Self> {
         let content_type =
             headers.get(header::CONTENT_TYPE).and_then(|it| it.to_str().ok()).unwrap_or_default();
         let is =

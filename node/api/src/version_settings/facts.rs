@@ -47,7 +47,7 @@ pub fn inherit(
 
 /// Names the keys of the live version's options that no release inherits, because they are unknown.
 pub fn unknown_keys(of_live: &Map<String, Value>) -> Vec<&str> {
-    of_live.keys().map(String::as_str).filter(|name| OptionKey::of(name).is_none()).collect()
+    of_live.keys().map(String::as_str).filter(|name| OptionKey::new(name).is_none()).collect()
 }
 
 /// The names that a model gives its features; empty if it takes a matrix without names.
@@ -85,7 +85,7 @@ mod tests {
     fn facts_about_the_training_data_must_be_stated_again() {
         let live = json!({ "engine": "python", "columns": ["a"], "classes": { "p": [1, 2] }, "output_map": { "y": "p[1]" } });
         let inherited = |stated: Value| {
-            let options = inherit(LiveOptions::of_json(&live), stated.as_object().unwrap(), "v1")?;
+            let options = inherit(LiveOptions::from_json(&live), stated.as_object().unwrap(), "v1")?;
             Ok::<_, NotStated>(Vec::from_iter(options.unwrap().values().keys().cloned()).join(" "))
         };
         assert!(

@@ -124,7 +124,7 @@ fn merge(defaults: &Map<String, Value>, overrides: &Map<String, Value>) -> Map<S
 
 #[cfg(test)]
 impl LiveOptions {
-    pub(super) fn of_json(values: &Value) -> Self {
+    pub(super) fn from_json(values: &Value) -> Self {
         Self { text: values.to_string(), is_from_source: false }
     }
 }

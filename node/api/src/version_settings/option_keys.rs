@@ -56,11 +56,11 @@ option_keys! {
 }
 
 impl OptionKey {
-    pub fn of(name: &str) -> Option<Self> {
+    pub fn new(name: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|key| key.name() == name)
     }
 }
 
 pub fn inheritance_of(name: &str) -> Inheritance {
-    OptionKey::of(name).map_or(Inheritance::Never, OptionKey::inheritance)
+    OptionKey::new(name).map_or(Inheritance::Never, OptionKey::inheritance)
 }

@@ -219,7 +219,7 @@ impl ModelOptions {
     }
 
     /// No other options than these steps.
-    pub fn of_steps(steps: Option<Vec<String>>) -> Self {
+    pub fn from_steps(steps: Option<Vec<String>>) -> Self {
         Self { steps, ..Self::default() }
     }
 

@@ -183,7 +183,7 @@ mod tests {
         ] {
             let mut live = matrix("y", old);
             live.pick = Some(Pick { column: 1, class: live.classes.get(1).cloned(), is_by_name: false });
-            let found = match follow(LiveOptions::of_json(&map), "v1", &[live], &[matrix("p", new)]) {
+            let found = match follow(LiveOptions::from_json(&map), "v1", &[live], &[matrix("p", new)]) {
                 Ok(Followed { options, remarks }) => {
                     format!("{} {}", source_of(&options.values()["output_map"]["y"]), remarks.join(" "))
                 }

@@ -13,7 +13,7 @@ pub struct LineIndex(HashMap<String, u64>);
 
 impl LineIndex {
     /// Returns an empty map if the text is not valid YAML.
-    pub fn of(text: &str) -> Self {
+    pub fn new(text: &str) -> Self {
         let mut lines = HashMap::new();
         if let Ok(value) = serde_saphyr::from_str::<LocatedValue>(text) {
             value.record("", &mut lines);
@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn a_field_is_found_in_its_line_and_what_is_missing_where_it_belongs() {
-        let lines = LineIndex::of(
+        let lines = LineIndex::new(
             "\n\nkind: Rollout\nspec:\n  strategy:\n    canary:\n      steps:\n        - weight: 10%\n        - { weight: 1 }\n  notify: [a]\n",
         );
         for (path, line) in [

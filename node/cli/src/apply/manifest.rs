@@ -206,7 +206,7 @@ impl DocumentSource {
     fn with_line(&self, error: &FieldError) -> String {
         let text = self.in_its_place();
         let begins = 1 + text.lines().take_while(|line| line.trim().is_empty()).count() as u64;
-        let line = LineIndex::of(&text).line(&error.path).unwrap_or(begins);
+        let line = LineIndex::new(&text).line(&error.path).unwrap_or(begins);
         format!("line {line}: {error}")
     }
 }

@@ -164,7 +164,7 @@ fn version(model: &str, label: &str, form: VersionSpec, folder: &Path) -> Parsed
     match (&form.remote, form.artifact.as_os_str().is_empty()) {
         (Some(remote), true) => {
             let name = remote.as_str().map_or_else(|| name_of_remote(model, &label), str::to_owned);
-            let artifact = LocalArtifact::of_remote(&name, &form, folder).map_err(wrong)?;
+            let artifact = LocalArtifact::from_remote(&name, &form, folder).map_err(wrong)?;
             return Ok(DesiredVersion { label, artifact, settings, to_fetch: None });
         }
         (Some(_), false) => return Err(FieldError::new("", "has both `artifact` and `remote`; remove one")),
@@ -175,7 +175,7 @@ fn version(model: &str, label: &str, form: VersionSpec, folder: &Path) -> Parsed
     }
     let source = if path.exists() { None } else { source_in(&form.artifact).map_err(wrong)? };
     let Some(source) = source else {
-        let artifact = LocalArtifact::of_version(&path, &form, folder).map_err(wrong)?;
+        let artifact = LocalArtifact::from_version(&path, &form, folder).map_err(wrong)?;
         return Ok(DesiredVersion { label, artifact, settings, to_fetch: None });
     };
     let to_fetch = Some(Box::new(ToFetch { source, spec: form, folder: folder.to_owned() }));

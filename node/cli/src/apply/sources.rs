@@ -40,8 +40,8 @@ pub async fn fetch(
             continue;
         }
         let copy = push_from::fetch(&source, resolved, trust_code).await?;
-        version.artifact =
-            LocalArtifact::of_version(&copy.path, &spec, &folder).map_err(|error| copy.name_source(error))?;
+        version.artifact = LocalArtifact::from_version(&copy.path, &spec, &folder)
+            .map_err(|error| copy.name_source(error))?;
         version.artifact.origin =
             copy.source.as_ref().map(|source| model_sources::origin(source, spec.adds_files()));
         copies.push(copy);

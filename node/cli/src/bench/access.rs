@@ -19,21 +19,21 @@ pub(super) async fn server(servers: &str, protocol: ProtocolArg) -> Result<Strin
         [] | [_] => servers.to_owned(),
         _ => {
             let connect =
-                |server: String| async move { connect_with(&server, &UserAuth::of(&server)?).await };
+                |server: String| async move { connect_with(&server, &UserAuth::new(&server)?).await };
             any_node::reach(servers, connect).await?.0
         }
     };
     if protocol == ProtocolArg::Grpc {
         return Ok(server);
     }
-    let rest = Login::read()?.and_then(|login| KnownNodes::of(&login).rest_of(&server));
+    let rest = Login::read()?.and_then(|login| KnownNodes::new(&login).rest_of(&server));
     Ok(rest.unwrap_or(server))
 }
 
 /// Returns the user's credentials for a server. A token from the cluster's secret allows everything, so it
 /// goes only to a server that proves to be a node of the cluster.
 pub(super) async fn credentials(server: &str) -> Result<UserAuth, CliError> {
-    let credentials = UserAuth::of(server)?;
+    let credentials = UserAuth::new(server)?;
     if !credentials.is_for_any_server {
         return Ok(credentials);
     }
@@ -67,7 +67,10 @@ fn tls(args: &BenchArgs, credentials: &UserAuth) -> Result<ClientTls, CliError> 
     let protocol = LoadProtocol::from(args.protocol);
     if args.ca.is_none() && !credentials.authorities.is_empty() {
         let config = client_config(!credentials.trusts_cluster_only, &credentials.authorities);
-        return Ok(ClientTls::of(protocol, config.map_err(|error| CliError::Local(error.to_string()))?));
+        return Ok(ClientTls::from_config(
+            protocol,
+            config.map_err(|error| CliError::Local(error.to_string()))?,
+        ));
     }
     let pem = args.ca.as_deref().map(text_input::bytes).transpose()?;
     Ok(ClientTls::new(protocol, args.ca.as_deref().zip(pem.as_deref()))?)

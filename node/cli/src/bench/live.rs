@@ -25,7 +25,7 @@ impl LiveView {
             EndCondition::After(duration) => as_millis(load.warm_up + duration),
             EndCondition::Answers(answers) => answers,
         };
-        let bar = ProgressBar::new(length).with_prefix(LoadName::of(load).to_string());
+        let bar = ProgressBar::new(length).with_prefix(LoadName::new(load).to_string());
         if let Ok(style) = ProgressStyle::with_template("{prefix} [{bar:20}] {msg}") {
             bar.set_style(style);
         }

@@ -45,7 +45,7 @@ impl LoadName {
         }
     }
 
-    pub(super) fn of(load: &LoadSpec) -> Self {
+    pub(super) fn new(load: &LoadSpec) -> Self {
         match load.arrivals {
             Arrivals::Closed { clients } => Self::Closed { clients },
             Arrivals::Open { rate, spacing: Spacing::Poisson, .. } => Self::Open { rate, spacing: "poisson" },
@@ -68,7 +68,7 @@ impl fmt::Display for LoadName {
 
 impl LoadResult {
     pub(super) fn new(load: &LoadSpec, outcome: BenchResult) -> Self {
-        Self { load: LoadName::of(load), outcome }
+        Self { load: LoadName::new(load), outcome }
     }
 }
 

@@ -71,7 +71,7 @@ impl Limit {
             found: format!("{found:.4}"),
             wanted: format!("{word} {}", self.value),
             says: format!("on {} rows{unlabelled}{notes}", quality.rows),
-            ..Check::of(self.name, Some(passed))
+            ..Check::new(self.name, Some(passed))
         }
     }
 }

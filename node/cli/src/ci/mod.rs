@@ -242,7 +242,7 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
         speed::check(&candidate, live.as_ref(), rows, args, report).await?;
     }
     // A file of `starling model compile` has no Python to compare with.
-    if candidate.model().has_compiled_code() && !matches!(ModelKind::of(&model.path), Ok(ModelKind::Trees)) {
+    if candidate.model().has_compiled_code() && !matches!(ModelKind::new(&model.path), Ok(ModelKind::Trees)) {
         let in_python = LocalArtifact::read_with_options(
             &model.path,
             &[],
@@ -257,7 +257,7 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
         report.add(beside(pair, logged.as_ref(), rows.iter().chain(&labelled)).await?);
     }
     if let Some(Rows { file, options }) = &labelled {
-        let (model, mut quality) = ScoreCollector::of(inspected.clone(), measured);
+        let (model, mut quality) = ScoreCollector::from_model(inspected.clone(), measured);
         quality.set_score_classes(&score_classes.unwrap_or_default());
         let refused = score_file(model, file, options, &mut quality).await;
         let refused = refused.map_err(about_labels)?;

@@ -30,21 +30,21 @@ pub(super) struct Check {
 }
 
 impl Check {
-    pub(super) fn of(name: &'static str, passed: Option<bool>) -> Self {
+    pub(super) fn new(name: &'static str, passed: Option<bool>) -> Self {
         let (found, wanted, says) = Default::default();
         Self { name, passed, value: None, found, wanted, says }
     }
 
     pub(super) fn passed(name: &'static str, says: String) -> Self {
-        Self { says, ..Self::of(name, Some(true)) }
+        Self { says, ..Self::new(name, Some(true)) }
     }
 
     pub(super) fn failed(name: &'static str, says: String) -> Self {
-        Self { says, ..Self::of(name, Some(false)) }
+        Self { says, ..Self::new(name, Some(false)) }
     }
 
     pub(super) fn informational(name: &'static str, says: String) -> Self {
-        Self { says, ..Self::of(name, None) }
+        Self { says, ..Self::new(name, None) }
     }
 
     /// The name in tables. JSON has `name`, which scripts rely on.

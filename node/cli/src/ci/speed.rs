@@ -95,7 +95,7 @@ fn latency(times: &Times, limit: u64) -> Check {
         found: shown(slowest),
         wanted: format!("at most {}", duration::from_micros(limit)),
         says: format!("99 of 100 single rows are answered within this time, half of them within {half}"),
-        ..Check::of("latency", Some(slowest <= Duration::from_micros(limit)))
+        ..Check::new("latency", Some(slowest <= Duration::from_micros(limit)))
     }
 }
 
@@ -113,7 +113,7 @@ fn beside_live(candidate: &Times, live: &Times, allowed: Percent) -> Check {
         says: format!(
             "half of the single rows are answered within {here}, by the live version within {there}"
         ),
-        ..Check::of("time beside live", Some(is_allowed))
+        ..Check::new("time beside live", Some(is_allowed))
     }
 }
 

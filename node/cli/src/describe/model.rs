@@ -68,7 +68,7 @@ pub async fn describe(
     if only_example {
         let ExampleSource { schema, sample, .. } =
             example_request::fetch(server, version, wanted.is_some()).await?;
-        return output::print_line(&Example::of_response(&schema, sample).for_commands().to_string());
+        return output::print_line(&Example::from_response(&schema, sample).for_commands().to_string());
     }
     let series = plots::fetch(server, About::Model(name.to_owned())).await;
     if let Some(format @ (OutputFormat::Json | OutputFormat::Yaml)) = format {
@@ -88,11 +88,11 @@ pub async fn describe(
         model: name,
         version: wanted.map(|_| version.label.as_str()),
         needs_token: server.starts_with("https://")
-            || UserAuth::of(server).is_ok_and(|auth| auth.token.is_some() && !auth.is_for_any_server),
+            || UserAuth::new(server).is_ok_and(|auth| auth.token.is_some() && !auth.is_for_any_server),
         takes_rows,
     };
     let Snippets { commands, python, notes, .. } =
-        Snippets::new(&Example::of_response(&schema, sample), &target);
+        Snippets::new(&Example::from_response(&schema, sample), &target);
     lines.extend(section("example request", notes.into_iter().chain(commands)));
     // Python refuses pasted lines that are indented.
     lines.extend(python.map(|code| format!("\n# or from Python\n{code}")));

@@ -275,7 +275,7 @@ async fn read(
     starling_rows::database::configure(databases()?);
     let options = MapOptions { maps: args.map.clone(), keep: args.ignore.clone() };
     let said = args.csv.iter().map(|(key, value)| (key.as_str(), value.as_str()));
-    let csv = CsvForm::of(said).map_err(|reason| CliError::Local(format!("--csv {reason}")))?;
+    let csv = CsvForm::new(said).map_err(|reason| CliError::Local(format!("--csv {reason}")))?;
     let from = vec![table.to_owned()];
     let texts = plan::texts(inputs, &options);
     let quarantine = Arc::new(Quarantine::new(None, u64::MAX));

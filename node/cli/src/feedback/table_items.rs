@@ -49,7 +49,7 @@ impl TableItems {
         let from = spooled.as_ref().map_or_else(|| file.to_owned(), |copy| copy.path().display().to_string());
         let mapped = map.iter().filter(|(_, field)| TEXTS.contains(&field.as_str()));
         let texts = mapped.map(|(column, _)| column.to_lowercase()).chain(TEXTS.map(str::to_owned)).collect();
-        let csv = CsvForm::of([("names", "yes")]).map_err(CliError::Local)?;
+        let csv = CsvForm::new([("names", "yes")]).map_err(CliError::Local)?;
         let selection = Selection { from: vec![from], texts, csv, ..Selection::default() };
         let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
         let source = Source::open(&selection, Arc::clone(&quarantine)).await.map_err(local)?;

@@ -13,7 +13,7 @@ pub fn check(model: &str, plan: &ImportPlan) -> Result<(), String> {
     version_settings::check(&plan.mapped.settings).map_err(|refused| refused.to_string())?;
     version_settings::check_new(&plan.mapped.settings).map_err(|refused| refused.to_string())?;
     for version in &plan.versions {
-        Contents::of(&version.file, &[]).map_err(|error| format!("version {}: {error}", version.number))?;
+        Contents::new(&version.file, &[]).map_err(|error| format!("version {}: {error}", version.number))?;
     }
     Ok(())
 }

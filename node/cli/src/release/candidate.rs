@@ -169,7 +169,7 @@ impl Maker<'_> {
         }
         let has_own_sample =
             || SAMPLE_TABLES.iter().chain(&["sample.json"]).any(|it| copy.path.join(it).exists());
-        let is_pickle = ModelKind::of(&copy.path).is_ok_and(ModelKind::needs_python)
+        let is_pickle = ModelKind::new(&copy.path).is_ok_and(ModelKind::needs_python)
             && (copy.steps.is_some()
                 || copy.path.is_file()
                 || has_saved_model(&copy.path) && !has_own_sample());

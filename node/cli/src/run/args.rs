@@ -143,7 +143,7 @@ pub(crate) fn map_of(text: &str) -> Result<(Vec<String>, String), String> {
 pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once('=').ok_or("it must be KEY=VALUE, such as delimiter=';'")?;
     let pair = (key.trim().to_owned(), value.to_owned());
-    CsvForm::of([(pair.0.as_str(), pair.1.as_str())])?;
+    CsvForm::new([(pair.0.as_str(), pair.1.as_str())])?;
     Ok(pair)
 }
 

@@ -58,7 +58,7 @@ enum BackgroundRows {
 impl FactorPlan {
     /// Takes the rows of `--background`, or else the rows and settings that the cluster has for the `deployed`
     /// model and version. Flags overrule those settings. `None` without `--factors`.
-    pub async fn of(
+    pub async fn new(
         args: &FactorArgs,
         server: &str,
         deployed: Option<(&str, &str)>,

@@ -99,6 +99,6 @@ pub(crate) async fn looked_up_inputs(server: &str, model: &str) -> LookedUpColum
     let schema =
         client.request_schema(RequestSchemaRequest { model: model.to_owned(), version: String::new() }).await;
     schema
-        .map(|schema| LookedUpColumns::of(&RequestSchema::from_wire(schema.into_inner())))
+        .map(|schema| LookedUpColumns::new(&RequestSchema::from_wire(schema.into_inner())))
         .unwrap_or_default()
 }

@@ -53,7 +53,7 @@ pub(super) async fn run_to_the_end(
     let runtime_options = runtime_options(args.device)?;
     let deployed = (!args.is_of_file()).then_some((args.model.as_str(), args.version.as_str()));
     let deployed_name = deployed.map(|(name, _)| name.to_owned());
-    let factors = FactorPlan::of(&args.factors, server, deployed).await?;
+    let factors = FactorPlan::new(&args.factors, server, deployed).await?;
     let version = factors.as_ref().and_then(|factors| factors.version.as_ref()).unwrap_or(&args.version);
     let of_cluster =
         ClusterModelOptions { server, version, trusts_code: args.trust_code, max_batch: args.max_batch };
@@ -71,7 +71,7 @@ pub(super) async fn run_to_the_end(
         if args.dry_run { Some(args.limit.unwrap_or(ROWS_SHOWN).min(ROWS_SHOWN)) } else { args.limit };
     let known_rows = |rows: u64| limit.map_or(rows, |max| rows.min(max as u64));
     let said = args.csv.iter().map(|(key, value)| (key.as_str(), value.as_str()));
-    let csv = CsvForm::of(said).map_err(|reason| CliError::Local(format!("--csv {reason}")))?;
+    let csv = CsvForm::new(said).map_err(|reason| CliError::Local(format!("--csv {reason}")))?;
     let keeps_texts = target.as_ref().is_some_and(SinkTarget::is_of_texts);
     let all = pipeline.selection(args.from, &args.text);
     let selection = Selection { filter: args.r#where, query: args.query, limit, csv, keeps_texts, ..all };

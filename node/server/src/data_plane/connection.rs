@@ -248,7 +248,7 @@ pub(super) async fn serve_connection(
         () = end.cancelled() => {
             // SAFETY: the connection has not ended, and it owns the socket.
             #[allow(unsafe_code)]
-            let lingering = link.heads.is_http2().then(|| unsafe { LingeringSocket::of(socket) });
+            let lingering = link.heads.is_http2().then(|| unsafe { LingeringSocket::new(socket) });
             connection.as_mut().graceful_shutdown();
             let outcome = connection.await;
             if let Some(Ok(socket)) = lingering {

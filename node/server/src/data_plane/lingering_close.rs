@@ -21,7 +21,7 @@ impl LingeringSocket {
     /// # Safety
     ///
     /// `socket` must be open.
-    pub(super) unsafe fn of(socket: RawFd) -> io::Result<Self> {
+    pub(super) unsafe fn new(socket: RawFd) -> io::Result<Self> {
         // SAFETY: the caller guarantees it.
         unsafe { BorrowedFd::borrow_raw(socket) }.try_clone_to_owned().map(Self)
     }

@@ -16,8 +16,8 @@ pub struct Validity {
 
 impl Validity {
     /// The period in which all certificates of a chain are valid. `None` if one of them cannot be read.
-    pub fn of(chain: &[CertificateDer<'_>]) -> Option<Self> {
-        let all: Vec<Self> = chain.iter().map(Self::of_one).collect::<Option<_>>()?;
+    pub fn new(chain: &[CertificateDer<'_>]) -> Option<Self> {
+        let all: Vec<Self> = chain.iter().map(Self::from_one).collect::<Option<_>>()?;
         let begins = all.iter().map(|one| one.begins).max()?;
         let ends = all.iter().map(|one| one.ends).min()?;
         Some(Self { begins, ends })
@@ -25,7 +25,7 @@ impl Validity {
 
     /// Asks the TLS library. When it checks a certificate for the beginning of time, its error contains the
     /// start of the validity; for the end of time, it contains the end.
-    fn of_one(certificate: &CertificateDer<'_>) -> Option<Self> {
+    fn from_one(certificate: &CertificateDer<'_>) -> Option<Self> {
         let certificate = ParsedCertificate::try_from(certificate).ok()?;
         let refused_at = |seconds: u64| {
             let nobody = RootCertStore::empty();
@@ -67,7 +67,7 @@ mod tests {
     fn a_chain_is_valid_while_all_of_it_is() {
         let long = certificate(1971, 2100);
         let short = certificate(1972, 1974);
-        let of = |chain: &[CertificateDer<'_>]| Validity::of(chain);
+        let of = |chain: &[CertificateDer<'_>]| Validity::new(chain);
         assert_eq!(
             of(std::slice::from_ref(&short)),
             Some(Validity { begins: 2 * 365 * DAY, ends: (4 * 365 + 1) * DAY })

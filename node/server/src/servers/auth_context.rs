@@ -43,7 +43,7 @@ impl AuthContext {
 
 impl ModelPatterns {
     /// An empty list allows all models.
-    pub(super) fn of(patterns: Vec<String>) -> Self {
+    pub(super) fn new(patterns: Vec<String>) -> Self {
         Self((!patterns.is_empty()).then(|| patterns.into()))
     }
 
@@ -96,18 +96,18 @@ mod tests {
 
     #[test]
     fn a_model_is_meant_by_its_name_or_a_part_of_it() {
-        let models = ModelPatterns::of(vec!["digits-*".to_owned(), "fraud".to_owned()]);
+        let models = ModelPatterns::new(vec!["digits-*".to_owned(), "fraud".to_owned()]);
         for (name, may) in
             [("digits-new", true), ("fraud", true), ("fraud-2", false), ("digits", false), ("", false)]
         {
             assert_eq!(models.check(name).is_ok(), may, "{name}");
         }
-        assert_eq!(ModelPatterns::of(Vec::new()).check("anything"), Ok(()));
+        assert_eq!(ModelPatterns::new(Vec::new()).check("anything"), Ok(()));
     }
 
     #[test]
     fn a_text_that_is_no_name_matches_no_pattern_and_becomes_no_path() {
-        let shop = ModelPatterns::of(vec!["shop-*".to_owned(), "*-shop".to_owned()]);
+        let shop = ModelPatterns::new(vec!["shop-*".to_owned(), "*-shop".to_owned()]);
         for text in
             ["shop-a/../clinic", "shop-a\\..\\clinic", "shop-%2F", "clinic/../a-shop", "shop-*", "shop- "]
         {

@@ -18,7 +18,7 @@ const PREFLIGHT_AGE_MAX: HeaderValue = HeaderValue::from_static("600");
 pub(super) struct ListedOrigin(HeaderValue);
 
 impl ListedOrigin {
-    pub(super) fn of(headers: &HeaderMap, listed: &[String]) -> Option<Self> {
+    pub(super) fn new(headers: &HeaderMap, listed: &[String]) -> Option<Self> {
         let origin = headers.get(ORIGIN)?;
         listed
             .iter()
@@ -59,7 +59,7 @@ mod tests {
     fn an_origin_must_match_whole() {
         let is_listed = |origin| {
             let headers = HeaderMap::from_iter([(ORIGIN, HeaderValue::from_static(origin))]);
-            ListedOrigin::of(&headers, &["https://Shop.example".to_owned()]).is_some()
+            ListedOrigin::new(&headers, &["https://Shop.example".to_owned()]).is_some()
         };
         assert_eq!(
             ["https://shop.example", "https://shop.example.net", "http://shop.example"].map(is_listed),

@@ -139,7 +139,7 @@ impl PortEntry {
     ) -> Response<ResponseBody> {
         let began = Instant::now();
         let version = request.version();
-        let request_id = RequestId(self.ids.of(request.headers()));
+        let request_id = RequestId(self.ids.for_request(request.headers()));
         let endpoint = self.endpoints.at(request.uri().path());
         let traced = self.begin_span(&request, peer, endpoint, began);
         // A span costs more than a small prediction. The errors of predictions contain the id without it.
@@ -166,7 +166,7 @@ impl PortEntry {
             && webhook::has_signature(request.headers());
         let listed = &self.node.settings.cors_origins;
         let may_be_listed = !listed.is_empty() && endpoint.is_some_and(Endpoint::is_for_other_sites);
-        let origin = may_be_listed.then(|| ListedOrigin::of(request.headers(), listed)).flatten();
+        let origin = may_be_listed.then(|| ListedOrigin::new(request.headers(), listed)).flatten();
         if let Some(origin) = &origin {
             if let Some(mut preflight) = ListedOrigin::answer_preflight(&request) {
                 origin.clone().allow(preflight.headers_mut());

@@ -310,7 +310,7 @@ impl InferenceService {
         let patience = starling_headers::grpc_timeout(request.metadata().as_ref()).map_err(refused)?;
         let models = auth(request.extensions())?.models.clone();
         let RepositoryModelLoadRequest { repository_name, model_name, parameters } = request.into_inner();
-        let named = NamedModel::of(model_name, repository_name);
+        let named = NamedModel::new(model_name, repository_name);
         models.check(&named.model)?;
         let parameter = parameters.keys().next().map(String::as_str);
         repository::load(&self.node, &named.model, parameter, patience).await.map_err(refused)?;
@@ -327,7 +327,7 @@ impl InferenceService {
     ) -> Result<Response<RepositoryModelUnloadResponse>, Status> {
         let models = auth(request.extensions())?.models.clone();
         let RepositoryModelUnloadRequest { repository_name, model_name, .. } = request.into_inner();
-        let named = NamedModel::of(model_name, repository_name);
+        let named = NamedModel::new(model_name, repository_name);
         models.check(&named.model)?;
         Err(infer_status(&repository::unload(&self.node, &named.model)))
     }
@@ -405,7 +405,7 @@ struct NamedModel {
 
 impl NamedModel {
     /// KServe's clients send the model's name in the field where Triton's clients send the repository.
-    fn of(model: String, repository: String) -> Self {
+    fn new(model: String, repository: String) -> Self {
         if model.is_empty() {
             Self { model: repository, by_kserve: true }
         } else {
@@ -436,9 +436,9 @@ mod tests {
 
     #[test]
     fn a_kserve_client_names_the_model_in_the_repository_field() {
-        let kserve = NamedModel::of(String::new(), "m".into());
+        let kserve = NamedModel::new(String::new(), "m".into());
         assert_eq!((kserve.model.as_str(), kserve.by_kserve), ("m", true));
-        let triton = NamedModel::of("m".into(), "r".into());
+        let triton = NamedModel::new("m".into(), "r".into());
         assert_eq!((triton.model.as_str(), triton.by_kserve), ("m", false));
     }
 }

@@ -53,7 +53,7 @@ struct Checked {
 
 impl Provider {
     /// `None` if the configuration names no provider. The settings are already checked.
-    pub(super) fn of(settings: &Settings) -> Option<Self> {
+    pub(super) fn new(settings: &Settings) -> Option<Self> {
         let issuer = settings.jwt_issuer.clone()?;
         let algorithm = settings.jwt_algorithm.parse().unwrap_or(Algorithm::RS256);
         let mut validation = Validation::new(algorithm);

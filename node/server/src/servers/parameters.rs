@@ -72,7 +72,7 @@ fn refuse_shared_memory(
     parameters: &HashMap<String, InferParameter>,
 ) -> Result<(), InferError> {
     if parameters.keys().any(|key| key.starts_with(SHARED_MEMORY_PREFIX)) {
-        return Err(Unsupported::SharedMemory.of(&format!("tensor '{tensor}'")));
+        return Err(Unsupported::SharedMemory.error_for(&format!("tensor '{tensor}'")));
     }
     Ok(())
 }
@@ -87,7 +87,7 @@ fn refuse_sequence(key: &str, parameter: &InferParameter) -> Result<(), InferErr
         Some(ParameterChoice::StringParam(text)) => text.is_empty(),
         Some(ParameterChoice::DoubleParam(_)) => false,
     };
-    if is_nothing { Ok(()) } else { Err(Unsupported::Sequences.of(&format!("parameter '{key}'"))) }
+    if is_nothing { Ok(()) } else { Err(Unsupported::Sequences.error_for(&format!("parameter '{key}'"))) }
 }
 
 fn text(key: &str, parameter: &InferParameter) -> Result<String, InferError> {

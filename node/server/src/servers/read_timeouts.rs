@@ -32,7 +32,7 @@ pub(super) struct ReadLimits<'a> {
 
 impl<'a> ReadLimits<'a> {
     /// Conditions for requests that may be large.
-    pub(super) fn of(node: &Node, inference: &'a Inference) -> Self {
+    pub(super) fn new(node: &Node, inference: &'a Inference) -> Self {
         Self { patience: node.settings.header_read_timeout, admission: Some(inference.admission()) }
     }
 }

@@ -24,7 +24,7 @@ impl RequestIds {
     }
 
     /// Returns the client's id if it is valid, or else a new one.
-    pub(super) fn of(&self, headers: &HeaderMap) -> HeaderValue {
+    pub(super) fn for_request(&self, headers: &HeaderMap) -> HeaderValue {
         let given = headers.get(REQUEST_ID).filter(|value| {
             let bytes = value.as_bytes();
             !bytes.is_empty()
@@ -73,15 +73,15 @@ mod tests {
     fn a_fair_id_of_the_client_is_kept() {
         let ids = RequestIds::new();
         let headers = HeaderMap::from_iter([(REQUEST_ID, HeaderValue::from_static("abc-1"))]);
-        assert_eq!(ids.of(&headers), "abc-1");
+        assert_eq!(ids.for_request(&headers), "abc-1");
     }
 
     #[test]
     fn an_id_with_spaces_is_replaced_and_new_ids_differ() {
         let ids = RequestIds::new();
         let headers = HeaderMap::from_iter([(REQUEST_ID, HeaderValue::from_static("a b"))]);
-        let first = ids.of(&headers);
+        let first = ids.for_request(&headers);
         assert_ne!(first, "a b");
-        assert_ne!(first, ids.of(&headers));
+        assert_ne!(first, ids.for_request(&headers));
     }
 }

@@ -120,7 +120,7 @@ impl<'a> Scope<'a> {
     }
 
     /// `thing` is the text of an [`ObjectRef`].
-    fn of_thing(self, thing: &str) -> Access {
+    fn for_thing(self, thing: &str) -> Access {
         self.access(|| self.subject_of(&thing.parse().ok()?))
     }
 
@@ -130,7 +130,7 @@ impl<'a> Scope<'a> {
     }
 
     /// `document` is `None` if it is not known any more.
-    pub(super) fn of_document(self, key: &ResourceKey, document: Option<&str>) -> ResourceView<'a> {
+    pub(super) fn for_document(self, key: &ResourceKey, document: Option<&str>) -> ResourceView<'a> {
         let access = self.access(|| subject_of(key.kind.as_str(), key.name.as_str(), document, self.state));
         let is_limited_alert = !self.models.are_all() && key.kind.as_str() == Alert::NAME;
         let alert = is_limited_alert.then(|| document.is_some_and(alerts::has_only_figures));
@@ -138,16 +138,16 @@ impl<'a> Scope<'a> {
     }
 
     /// The resource that had this name at a log entry. A later one of the same name may be another team's.
-    pub(super) fn of_resource(self, key: &ResourceKey, at: LogIndex) -> ResourceView<'a> {
+    pub(super) fn for_resource(self, key: &ResourceKey, at: LogIndex) -> ResourceView<'a> {
         let resource = self.state.resources.get(key).filter(|resource| resource.uid <= at);
-        self.of_document(key, resource.map(|resource| &*resource.document))
+        self.for_document(key, resource.map(|resource| &*resource.document))
     }
 
     /// Whether a series of a metric is shown.
     pub(super) fn shows_series(self, labels: &[LabelPair]) -> bool {
         let is_own = labels.iter().any(|label| label.name() == "model" && self.models.have(label.value()));
         let is_name = |label: &LabelPair| match label.name() {
-            "about" => self.of_thing(label.value()) > Access::Nothing,
+            "about" => self.for_thing(label.value()) > Access::Nothing,
             name => NAME_LABELS.contains(&name),
         };
         self.models.are_all() || is_own || labels.iter().all(is_name)
@@ -164,13 +164,13 @@ impl ResourceView<'_> {
     }
 
     /// The access to one detail.
-    pub(super) fn of_detail(&self, about: &str) -> Access {
-        if self.alert.is_some() { self.scope.of_thing(about) } else { self.access }
+    pub(super) fn for_detail(&self, about: &str) -> Access {
+        if self.alert.is_some() { self.scope.for_thing(about) } else { self.access }
     }
 
     /// `None` if the detail is hidden. Names that begin with a dot are a controller's notes to itself.
     pub(super) fn detail(&self, about: &str, json: &str) -> Option<String> {
-        match self.of_detail(about) {
+        match self.for_detail(about) {
             _ if about.starts_with('.') => None,
             Access::Nothing => None,
             Access::All => Some(json.to_owned()),
@@ -204,7 +204,7 @@ mod tests {
     #[test]
     fn a_thing_is_hidden_unless_it_declares_what_it_is_about() {
         let state = State::default();
-        let theirs = ModelPatterns::of(vec!["eta*".to_owned()]);
+        let theirs = ModelPatterns::new(vec!["eta*".to_owned()]);
         for (thing, expected) in [
             ("model eta", Access::All),
             ("version eta-2 v5", Access::All),
@@ -225,9 +225,9 @@ mod tests {
             ("quality fraud", Access::Nothing),
             ("invention eta", Access::Nothing),
         ] {
-            assert_eq!(Scope { state: &state, models: &theirs }.of_thing(thing), expected, "{thing}");
+            assert_eq!(Scope { state: &state, models: &theirs }.for_thing(thing), expected, "{thing}");
             assert_eq!(
-                Scope { state: &state, models: &ModelPatterns::default() }.of_thing(thing),
+                Scope { state: &state, models: &ModelPatterns::default() }.for_thing(thing),
                 Access::All
             );
         }
@@ -246,8 +246,8 @@ mod tests {
     #[test]
     fn a_resource_of_one_model_is_hidden_from_the_token_of_another() {
         let state = State::default();
-        let own = ModelPatterns::of(vec!["fraud".to_owned()]);
-        let other = ModelPatterns::of(vec!["eta".to_owned()]);
+        let own = ModelPatterns::new(vec!["fraud".to_owned()]);
+        let other = ModelPatterns::new(vec!["eta".to_owned()]);
         for kind in starling_control::catalog::KINDS {
             let spec = match kind.name {
                 "Alert" => r#"{"when": {"signal": "errorRatio", "only": "fraud", "above": "1%"}}"#,
@@ -266,7 +266,7 @@ mod tests {
                 kind.name
             );
             let sees = |models| {
-                Scope { state: &state, models }.of_document(&key, Some(&document)).access >= Access::Document
+                Scope { state: &state, models }.for_document(&key, Some(&document)).access >= Access::Document
             };
             // A lookup belongs to the models that use it, and here none does.
             assert_eq!(sees(&own), kind.name != "Lookup", "{}", kind.name);

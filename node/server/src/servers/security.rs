@@ -193,8 +193,8 @@ impl Security {
     }
 
     /// Rules of the settings, with their identity provider if they name one.
-    pub fn of(settings: &Settings, tls_enabled: bool) -> Self {
-        let provider = Provider::of(settings).map(Arc::new);
+    pub fn from_settings(settings: &Settings, tls_enabled: bool) -> Self {
+        let provider = Provider::new(settings).map(Arc::new);
         let trusts_loopback = settings.trust_loopback;
         Self { provider, trusts_loopback, ..Self::new(settings.insecure, tls_enabled) }
     }
@@ -536,7 +536,7 @@ mod tests {
             resolve(&RawSettings { flags, ..RawSettings::default() }).unwrap()
         };
         let here = peer("127.0.0.1:4", false);
-        let security = Security::of(&settings("false"), true);
+        let security = Security::from_settings(&settings("false"), true);
         assert_eq!(identified(&security, &here, &[]), Err(AuthError::Nobody));
         assert!(security.admit(&here, &request(&[]), Role::Anyone).is_ok(), "probes have no token");
         let secret = ClusterSecret::generate();
@@ -546,7 +546,7 @@ mod tests {
             identified(&security, &here, &[("authorization", &bearer)]),
             Ok("secret admin".to_owned())
         );
-        let insecure = Security::of(&settings("true"), false);
+        let insecure = Security::from_settings(&settings("true"), false);
         assert_eq!(identified(&insecure, &here, &[]), Ok("local admin".to_owned()));
     }
 

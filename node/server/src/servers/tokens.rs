@@ -118,7 +118,7 @@ fn read(resource: &Resource) -> Option<([u8; 32], KnownToken)> {
     let known = KnownToken {
         revision: revision(resource),
         auth: AuthContext {
-            models: ModelPatterns::of(spec.models),
+            models: ModelPatterns::new(spec.models),
             code,
             ..AuthContext::everywhere(principal)
         },

@@ -116,7 +116,7 @@ mod tests {
         let versions =
             vec![version("v1", &[("age", 0.5)]), version("v2", &[("<b>debt", 0.5), ("age", 0.125)])];
         let labels = ["v1".to_owned(), "v2".to_owned()];
-        let view = PageContext::of_test("/ui/models/churn/factors", Role::Deployer);
+        let view = PageContext::for_test("/ui/models/churn/factors", Role::Deployer);
         let shown = show("churn", &labels, Some(&Ok(ModelFactorsResponse { versions })), &view).into_string();
         for part in [
             "starling factors churn v1 v2",

@@ -106,7 +106,7 @@ async fn gather(api: &AdminApi, name: &str, span: &TimeRange, view: &PageContext
     Ok(Model {
         findings: overview.findings,
         leaders_time: overview.leader_unix_us.and_then(moment),
-        limits: alerts.unwrap_or_default().iter().filter_map(|alert| AlertLimit::of(alert, name)).collect(),
+        limits: alerts.unwrap_or_default().iter().filter_map(|alert| AlertLimit::new(alert, name)).collect(),
         copies: route.shadow_traffic,
         traffic: route.traffic,
         trial,
@@ -132,7 +132,7 @@ fn show(page: &Model, span: &TimeRange, view: &PageContext) -> Markup {
     let no_series = SeriesResponse::default();
     let past = page.past.as_deref().unwrap_or(&no_past);
     let series = page.series.as_ref().unwrap_or(&no_series);
-    let versions = versions::of(model, past, series, &page.limits);
+    let versions = versions::version_rows(model, past, series, &page.limits);
     let name = &model.name;
     let now = page.leaders_time.unwrap_or(view.now);
     let failing = versions::failing(&versions, series, &page.traffic, &page.limits);
@@ -292,7 +292,7 @@ fn reasons(errors: &ListErrorsResponse, name: &str, is_recorded: bool, view: &Pa
 }
 
 pub(super) async fn page(visit: PageRequest, Path(name): Path<String>) -> Page {
-    let span = TimeRange::of(&visit.view);
+    let span = TimeRange::new(&visit.view);
     let model = gather(&visit.api, &name, span, &visit.view).await?;
     visit.page(&name, &show(&model, span, &visit.view))
 }
@@ -302,7 +302,7 @@ pub(super) async fn numbers(
     visit: PageRequest,
     Path(name): Path<String>,
 ) -> Result<impl IntoResponse, PageError> {
-    let series = visit.api.series(plots::question(&name, TimeRange::of(&visit.view))).await?;
+    let series = visit.api.series(plots::question(&name, TimeRange::new(&visit.view))).await?;
     Ok(([(header::CONTENT_TYPE, "text/csv; charset=utf-8")], plots::csv(&series)))
 }
 
@@ -355,8 +355,8 @@ mod tests {
     }
 
     fn shown(model: &Model, role: Role) -> String {
-        let view = PageContext::of_test("/ui/models/eta?span=6h", role);
-        show(model, TimeRange::of(&view), &view).into_string()
+        let view = PageContext::for_test("/ui/models/eta?span=6h", role);
+        show(model, TimeRange::new(&view), &view).into_string()
     }
 
     #[test]

@@ -62,7 +62,7 @@ pub(super) struct AlertLimit {
 
 impl AlertLimit {
     /// `None` if the alert has no limit, or watches other models.
-    pub(super) fn of(alert: &Resource, model: &str) -> Option<Self> {
+    pub(super) fn new(alert: &Resource, model: &str) -> Option<Self> {
         let condition = condition_of(&alert.document).ok()?;
         let is_meant = condition.only.as_ref().is_none_or(|only| matches_pattern(only, model));
         if !is_meant {
@@ -323,7 +323,7 @@ mod tests {
             ..ModelHistory::default()
         };
         let limit = AlertLimit { signal: ERRORS, value: 0.01, words: "alert above 1%".to_owned() };
-        let view = PageContext::of_test("/ui/models/eta", Role::Viewer);
+        let view = PageContext::for_test("/ui/models/eta", Role::Viewer);
         let shown = show(&series(), &[limit], &past, &model, &[], &view).into_string();
         for part in [
             "aria-label=\"Requests per second, now v4 0, &lt;b&gt;&amp;&quot; 96.5\"",
@@ -357,7 +357,7 @@ mod tests {
             ..Default::default()
         };
         let past = ModelHistory { changes, ..ModelHistory::default() };
-        let view = PageContext::of_test("/ui/models/eta", Role::Viewer);
+        let view = PageContext::for_test("/ui/models/eta", Role::Viewer);
         let shown = show(&series(), &[], &past, &model, &[counted], &view).into_string();
         for part in
             ["now v3 gets 100%, v4 gets 0%", "now v3 2.0%, v4 –", "path class=\"c0\"", "path class=\"c1\""]
@@ -376,9 +376,9 @@ mod tests {
         };
         let errors = alert(r#"{"signal":"errorRatio","above":"1%","over":"5m","only":"eta*"}"#);
         let expected = AlertLimit { signal: ERRORS, value: 0.01, words: "alert above 1%".to_owned() };
-        assert_eq!(AlertLimit::of(&errors, "eta-2"), Some(expected));
-        assert_eq!(AlertLimit::of(&errors, "fraud"), None);
-        assert_eq!(AlertLimit::of(&alert(r#"{"signal":"nodeDown"}"#), "eta"), None);
+        assert_eq!(AlertLimit::new(&errors, "eta-2"), Some(expected));
+        assert_eq!(AlertLimit::new(&errors, "fraud"), None);
+        assert_eq!(AlertLimit::new(&alert(r#"{"signal":"nodeDown"}"#), "eta"), None);
     }
 
     #[test]

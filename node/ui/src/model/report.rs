@@ -106,7 +106,7 @@ pub(super) struct TimeAxis {
 }
 
 impl TimeAxis {
-    pub(super) fn of(periods: Vec<(i64, i64)>, every: Every) -> Self {
+    pub(super) fn new(periods: Vec<(i64, i64)>, every: Every) -> Self {
         let step = length_of(every).as_micros() as i64;
         let first_point =
             Timestamp::from_microsecond(periods.first().map_or(0, |(_, until)| until - step / 2));

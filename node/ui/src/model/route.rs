@@ -357,7 +357,7 @@ mod tests {
     }
 
     fn view(role: Role) -> PageContext {
-        PageContext::of_test("/ui/models/eta", role)
+        PageContext::for_test("/ui/models/eta", role)
     }
 
     #[test]
@@ -430,7 +430,7 @@ mod tests {
     fn a_change_is_confirmed_only_as_far_as_the_route_shows_it() {
         let model = model(vec![weighted("v4", 1_000_000)]);
         let said = |query: &str| {
-            let view = PageContext::of_test(&format!("/ui/models/eta{query}"), Role::Deployer);
+            let view = PageContext::for_test(&format!("/ui/models/eta{query}"), Role::Deployer);
             confirmation(&model, &view).map(Markup::into_string).unwrap_or_default()
         };
         assert!(said("?rolled-back=1842").contains("Rolled back</span> v4 now serves all requests."));

@@ -41,7 +41,7 @@ pub(super) async fn gather(api: &AdminApi, model: &Model, view: &PageContext) ->
     let sample = tokio::time::timeout(TIMEOUT, api.model_sample(request)).await;
     let sample = sample.ok().and_then(Result::ok).unwrap_or_default();
     let has_placeholders = sample.has_placeholders;
-    let example = Example::of_response(&schema, sample);
+    let example = Example::from_response(&schema, sample);
     let sample = example.sample();
     let tensor = |field: &RequestField| match tensor(field) {
         input if example.is_binary(field) => Tensor { datatype: FILE.to_owned(), ..input },

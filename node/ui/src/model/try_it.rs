@@ -274,7 +274,7 @@ async fn read_form(
     headers: &HeaderMap,
     body: Bytes,
 ) -> Result<(Vec<(String, String)>, Vec<FormPart>), Status> {
-    let Some(Upload::Form(content_type)) = Upload::of(headers, &body) else {
+    let Some(Upload::Form(content_type)) = Upload::new(headers, &body) else {
         let mut request = Request::new(Body::from(body));
         *request.method_mut() = Method::POST;
         *request.headers_mut() = headers.clone();
@@ -484,7 +484,7 @@ mod tests {
             tensor("row", "INT64", &[-1, 3]),
             tensor("words", "BYTES", &[2]),
         ];
-        let view = PageContext::of_test("/ui/models/eta", Role::Predictor);
+        let view = PageContext::for_test("/ui/models/eta", Role::Predictor);
         let shown = form(&model(), &inputs, &[], &view).into_string();
         for part in [
             "<form method=\"post\" action=\"../models/eta/try\" id=\"try-0-4\">",
@@ -503,15 +503,15 @@ mod tests {
             shown.contains("name=\"input.rain\" checked>") && shown.contains("value=\"v4\" selected>"),
             "{shown}"
         );
-        let shown =
-            form(&model(), &inputs, &[], &PageContext::of_test("/ui/models/eta", Role::Viewer)).into_string();
+        let shown = form(&model(), &inputs, &[], &PageContext::for_test("/ui/models/eta", Role::Viewer))
+            .into_string();
         assert!(shown.contains("requires the role predictor") && !shown.contains("<form"), "{shown}");
     }
 
     #[test]
     fn halves_have_numbers_and_large_inputs_a_field_for_json() {
         let inputs = [tensor("half", "FP16", &[1]), tensor("image", "FP32", &[-1, 3, 224, 224])];
-        let view = PageContext::of_test("/ui/models/eta", Role::Predictor);
+        let view = PageContext::for_test("/ui/models/eta", Role::Predictor);
         let shown = form(&model(), &inputs, &fields(&[("input.image", "[[<b>")]), &view).into_string();
         for part in [
             "<input name=\"input.half\" inputmode=\"decimal\" value=\"1.0\">",
@@ -610,7 +610,7 @@ mod tests {
             said,
         };
         let answers = [answer("", said(&answered)), answer("v4", Err("no <i>room".to_owned()))];
-        let shown = show_answers(&answers, &PageContext::of_test("/ui/models/eta/try", Role::Predictor))
+        let shown = show_answers(&answers, &PageContext::for_test("/ui/models/eta/try", Role::Predictor))
             .into_string();
         for part in [
             "<th scope=\"row\">v5</th><td class=\"num\"><b>27.4</b></td>",

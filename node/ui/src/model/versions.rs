@@ -139,7 +139,7 @@ impl VersionRow {
 }
 
 /// All versions, the newest first.
-pub(super) fn of(
+pub(super) fn version_rows(
     model: &admin::Model,
     past: &ModelHistory,
     series: &SeriesResponse,
@@ -250,7 +250,7 @@ mod tests {
         let push = PushEvent { at: "2026-12-22T14:14:00Z".parse().unwrap(), by: "token:ci".to_owned() };
         let past = ModelHistory { pushes: [(5, push.clone())].into(), ..ModelHistory::default() };
         let series = SeriesResponse { lines, ..SeriesResponse::default() };
-        let versions = of(&model, &past, &series, &[]);
+        let versions = version_rows(&model, &past, &series, &[]);
         let v4 = &versions[1];
         let v5 = &versions[0];
         assert_eq!(
@@ -272,7 +272,7 @@ mod tests {
         };
         let versions: Vec<VersionRow> = (0..300).map(version).collect();
         let shown =
-            show(&versions, &PageContext::of_test("/ui/models/eta?page=2", Role::Viewer)).into_string();
+            show(&versions, &PageContext::for_test("/ui/models/eta?page=2", Role::Viewer)).into_string();
         assert_eq!(shown.matches("<tr id=").count(), 50);
         assert!(
             shown.contains("Page 2 of 6") && shown.contains("no such node &lt;b&gt;&amp;&quot;"),

@@ -35,7 +35,7 @@ struct Steps {
 
 impl Steps {
     /// `None` if the times are no steps, as in a list of requests.
-    fn of(times: &[i64]) -> Option<Self> {
+    fn new(times: &[i64]) -> Option<Self> {
         let times: BTreeSet<i64> = times.iter().copied().collect();
         let from = *times.first()?;
         let last = *times.last()?;
@@ -56,7 +56,7 @@ fn found(answer: &QueryResult) -> Option<(Steps, Vec<Plotted>)> {
         return None;
     }
     let times = answer.rows.iter().map(|row| seconds(row.first()?)).collect::<Option<Vec<i64>>>()?;
-    let steps = Steps::of(&times)?;
+    let steps = Steps::new(&times)?;
     let (names, numbers): (Vec<usize>, Vec<usize>) = (1..answer.columns.len())
         .filter(|column| is_of(*column, &["text", "boolean", "integer", "number"]))
         .partition(|column| is_of(*column, &["text", "boolean"]));
@@ -156,7 +156,7 @@ mod tests {
             ("car".to_owned(), vec![None, None, Some(1.0)]),
         ];
         assert_eq!(plots, [Plotted { title: "failed".to_owned(), lines }]);
-        let shown = show(&answer, &PageContext::of_test("/ui/query", Role::Deployer)).into_string();
+        let shown = show(&answer, &PageContext::for_test("/ui/query", Role::Deployer)).into_string();
         assert!(shown.contains("&lt;b&gt;&amp;&quot; <span class=\"now\">131.0</span>"), "{shown}");
     }
 

@@ -249,7 +249,7 @@ mod tests {
 
     fn shown(asked: QueryState, address: &str) -> String {
         let page = QueryPage { asked, tables: Err(Status::unavailable("no <tables>")) };
-        show(&page, &PageContext::of_test(address, Role::Deployer)).into_string()
+        show(&page, &PageContext::for_test(address, Role::Deployer)).into_string()
     }
 
     #[test]

@@ -231,7 +231,7 @@ mod tests {
         let versions = vec![Version { inputs: vec![tensor("old")], ..Version::default() }, newest];
         let table = of_model(&Model { name: "eta-2".to_owned(), versions, ..Model::default() });
         let tables = QueryTables { shown: vec![table], others: 980 };
-        let shown = show(&Ok(tables), &PageContext::of_test("/ui/query", Role::Deployer)).into_string();
+        let shown = show(&Ok(tables), &PageContext::for_test("/ui/query", Role::Deployer)).into_string();
         for part in [
             "<details open><summary>&quot;eta-2&quot; ",
             "<li>time <span>timestamp</span></li>",
@@ -248,7 +248,7 @@ mod tests {
 
     #[test]
     fn where_nothing_is_recorded_the_first_step_is_shown() {
-        let shown = show(&Ok(QueryTables::default()), &PageContext::of_test("/ui/query", Role::Deployer))
+        let shown = show(&Ok(QueryTables::default()), &PageContext::for_test("/ui/query", Role::Deployer))
             .into_string();
         assert!(
             shown.contains("Inference logging is off") && shown.contains("Requests by caller"),

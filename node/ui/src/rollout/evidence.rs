@@ -84,7 +84,7 @@ fn gate(
     happened: &[RolloutHappening],
     view: &PageContext,
 ) -> Markup {
-    let unit = GateUnit::of(report);
+    let unit = GateUnit::new(report);
     let title = title(report, stable);
     let (look, word) = verdict(report.verdict());
     let bound = if unit.higher_is_better { "at least" } else { "at most" };
@@ -154,7 +154,7 @@ pub(super) struct GateUnit {
 }
 
 impl GateUnit {
-    fn of(report: &RolloutGateReport) -> Self {
+    fn new(report: &RolloutGateReport) -> Self {
         let test = report.gate.clone().and_then(|gate| gate.test);
         let (factor, sign) = match test {
             Some(Test::LatencyRatio(_)) => (1.0, "×"),

@@ -190,7 +190,7 @@ pub(crate) struct RolloutActionForm {
 }
 
 impl RolloutActionForm {
-    fn of(self, name: &str) -> RolloutRequest {
+    fn into_request(self, name: &str) -> RolloutRequest {
         let Self { request: request_id, revision: expected_revision } = self;
         RolloutRequest { name: name.to_owned(), request_id, expected_revision, allow_unavailable: false }
     }
@@ -209,7 +209,7 @@ pub(crate) async fn pause(
     Path(name): Path<String>,
     Form(confirmed): Form<RolloutActionForm>,
 ) -> ActionResult {
-    let answer = visit.api.pause_rollout(confirmed.of(&name)).await?;
+    let answer = visit.api.pause_rollout(confirmed.into_request(&name)).await?;
     done(&visit, &name, answer).await
 }
 
@@ -218,7 +218,7 @@ pub(crate) async fn resume(
     Path(name): Path<String>,
     Form(confirmed): Form<RolloutActionForm>,
 ) -> ActionResult {
-    let answer = visit.api.resume_rollout(confirmed.of(&name)).await?;
+    let answer = visit.api.resume_rollout(confirmed.into_request(&name)).await?;
     done(&visit, &name, answer).await
 }
 
@@ -227,7 +227,7 @@ pub(crate) async fn undo(
     Path(name): Path<String>,
     Form(confirmed): Form<RolloutActionForm>,
 ) -> ActionResult {
-    let answer = visit.api.undo_rollout(confirmed.of(&name)).await?;
+    let answer = visit.api.undo_rollout(confirmed.into_request(&name)).await?;
     done(&visit, &name, answer).await
 }
 
@@ -236,7 +236,7 @@ pub(crate) async fn abort(
     Path(name): Path<String>,
     Form(confirmed): Form<RolloutActionForm>,
 ) -> ActionResult {
-    let RolloutRequest { request_id, expected_revision, .. } = confirmed.of(&name);
+    let RolloutRequest { request_id, expected_revision, .. } = confirmed.into_request(&name);
     let asked =
         AbortRolloutRequest { name: name.clone(), request_id, expected_revision, ..Default::default() };
     let answer = visit.api.abort_rollout(asked).await?;
@@ -256,7 +256,7 @@ pub(crate) async fn promote_winner(
     Path((name, winner)): Path<(String, String)>,
     Form(confirmed): Form<RolloutActionForm>,
 ) -> ActionResult {
-    let RolloutRequest { request_id, expected_revision, .. } = confirmed.of(&name);
+    let RolloutRequest { request_id, expected_revision, .. } = confirmed.into_request(&name);
     let asked = PromoteRolloutRequest {
         name: name.clone(),
         winner,

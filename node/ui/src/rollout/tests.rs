@@ -78,7 +78,7 @@ fn known(rollout: Rollout) -> RolloutData {
 }
 
 fn shown(known: &RolloutData, role: Role) -> String {
-    show(known, &PageContext::of_test("/ui/rollouts/r", role)).into_string()
+    show(known, &PageContext::for_test("/ui/rollouts/r", role)).into_string()
 }
 
 #[track_caller]

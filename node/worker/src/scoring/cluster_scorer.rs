@@ -167,7 +167,7 @@ impl ClusterScorer {
         if self.ranks.len() >= SIGNATURES_MAX {
             self.ranks.clear();
         }
-        let ranks = Arc::new(OutputRanks::of(&inputs, &outputs));
+        let ranks = Arc::new(OutputRanks::new(&inputs, &outputs));
         self.ranks.insert(ordinal.to_owned(), Arc::clone(&ranks));
         Ok(ranks)
     }

@@ -13,7 +13,7 @@ pub struct CredentialFiles {
 
 impl CredentialFiles {
     /// Call this before the files are used, so that no change is missed.
-    pub fn of(properties: Option<&Path>) -> Self {
+    pub fn new(properties: Option<&Path>) -> Self {
         Self {
             properties: properties.map(Path::to_owned),
             contents: read(properties).ok(),

@@ -211,7 +211,7 @@ impl LocalScorer {
         options: &FactorOptions,
     ) -> Result<Explainer, ScoringError> {
         let signature = self.model.signature();
-        let background = Background::of_request(signature, self.model.input_rules(), background)?;
+        let background = Background::from_request(signature, self.model.input_rules(), background)?;
         Ok(Explainer::open(
             self.model.runtime(),
             &self.path,

@@ -84,7 +84,7 @@ impl<'a> MessageReader<'a> {
         }
         let schema = self.schema;
         let mut spare = None;
-        let new = || KnownNames::of(&Vec::from_iter(names.iter().map(AsRef::as_ref)), schema, self.options);
+        let new = || KnownNames::new(&Vec::from_iter(names.iter().map(AsRef::as_ref)), schema, self.options);
         let at = self.known.iter().position(|known| known.names == names).unwrap_or(self.known.len());
         if at == self.known.len() && at < LAYOUTS_MAX {
             self.known.push(new());
@@ -108,8 +108,8 @@ impl<'a> MessageReader<'a> {
 }
 
 impl KnownNames {
-    fn of(names: &[&str], schema: &RequestSchema, options: &MapOptions) -> Self {
-        let layout = MessageLayout::of(names, schema, &options.maps, options.keep.as_deref());
+    fn new(names: &[&str], schema: &RequestSchema, options: &MapOptions) -> Self {
+        let layout = MessageLayout::new(names, schema, &options.maps, options.keep.as_deref());
         let feeds = layout.iter().flat_map(|layout| &layout.feeds).enumerate();
         Self {
             names: names.iter().map(|name| (*name).to_owned()).collect(),
@@ -227,7 +227,7 @@ mod tests {
             optional: *name == "tip",
         };
         let inputs = inputs.iter().map(spec).collect();
-        RequestSchema::of_signature(&Signature { inputs, outputs: Vec::new(), batchable: true, matrix })
+        RequestSchema::from_signature(&Signature { inputs, outputs: Vec::new(), batchable: true, matrix })
     }
 
     fn alone(

@@ -41,7 +41,7 @@ pub(crate) fn prepare(
     let node = ThroughNode { server, client: Arc::default(), model, remote: String::new() };
     runtime.use_remote_services(Arc::new(node.clone()));
     let remote =
-        RemoteLink::of_version(&runtime, folder).map_err(|why| ScoringError::Setup(why.into()))?.name;
+        RemoteLink::from_version(&runtime, folder).map_err(|why| ScoringError::Setup(why.into()))?.name;
     match (ThroughNode { remote, ..node }).check() {
         Ok(()) => Ok(runtime),
         Err(status) if status.code() == Code::FailedPrecondition => {

@@ -61,9 +61,9 @@ impl ModelLocation {
     }
 
     pub fn here(model: LocalScorer) -> Self {
-        let schema = RequestSchema::of_signature(model.signature());
+        let schema = RequestSchema::from_signature(model.signature());
         let tensors = model.signature().inputs.iter().map(table_request::metadata).collect();
-        let ranks = Arc::new(OutputRanks::of(model.inputs(), model.outputs()));
+        let ranks = Arc::new(OutputRanks::new(model.inputs(), model.outputs()));
         Self::Here(Box::new(ModelHere { model, schema, tensors, ranks }))
     }
 

@@ -106,7 +106,7 @@ fn mark_unusual_values<'a>(
 ) {
     for (input, raw) in request.inputs.iter_mut().zip(&request.raw_input_contents) {
         let Some(sent) = Element::from_name(&input.datatype).filter(|sent| sent.is_float()) else { continue };
-        let numbers = Elements::of(sent, raw);
+        let numbers = Elements::new(sent, raw);
         let first = |is_it: fn(f64) -> bool| numbers.iter().position(|it| float(sent, it).is_some_and(is_it));
         let gap = first(f64::is_nan);
         let fraction = || first(|number| number.fract().abs() > 0.0);

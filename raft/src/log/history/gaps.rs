@@ -77,7 +77,7 @@ impl Gaps {
     }
 
     #[must_use]
-    pub fn of_class(&self, class: EventClass) -> Self {
+    pub fn for_class(&self, class: EventClass) -> Self {
         Self(self.iter().filter(|gap| gap.class == class).cloned().collect())
     }
 

@@ -70,7 +70,7 @@ pub(super) fn rewrite(
 ) -> io::Result<Option<SealedSegment>> {
     let mut batch = EventBatch::default();
     for segment in segments {
-        let mut reader = SegmentView::of(segment).open()?;
+        let mut reader = SegmentView::new(segment).open()?;
         while let Some((id, wall_time)) = reader.next_with_time()?.filter(|(id, _)| id.index <= last) {
             if batch.extent.is_none_or(|extent| extent.last < id) {
                 batch.push(id, wall_time, &reader.frame_bytes);

@@ -40,7 +40,7 @@ pub(super) struct EventId {
 
 impl EventId {
     /// Reads the id of the event in this frame without decoding the event.
-    pub(super) fn of(frame: &Frame<'_>) -> Option<Self> {
+    pub(super) fn new(frame: &Frame<'_>) -> Option<Self> {
         let (index, rest) = frame.payload.split_first_chunk::<8>()?;
         let (position, _) = rest.split_first_chunk::<4>()?;
         let index = LogIndex::new(u64::from_be_bytes(*index));
@@ -471,7 +471,7 @@ impl SegmentReader {
             Err(error) => return Ok(Err(error)),
         };
         let short = EnvelopeError::CutOff { needed: 28, found: frame.payload.len() };
-        let Some(id) = EventId::of(&frame) else { return Ok(Err(short)) };
+        let Some(id) = EventId::new(&frame) else { return Ok(Err(short)) };
         let Some(wall_time) = frame.payload.get(20..).and_then(|rest| rest.first_chunk()) else {
             return Ok(Err(short));
         };

@@ -104,7 +104,7 @@ pub struct OlderEvents {
 impl Segments {
     fn get(&self, position: usize) -> Option<SegmentView> {
         match self.sealed.get(position) {
-            Some(sealed) => Some(SegmentView::of(sealed)),
+            Some(sealed) => Some(SegmentView::new(sealed)),
             None if position == self.sealed.len() => self.open.clone(),
             None => None,
         }
@@ -118,7 +118,7 @@ impl Segments {
 }
 
 impl SegmentView {
-    pub(super) fn of(sealed: &SealedSegment) -> Self {
+    pub(super) fn new(sealed: &SealedSegment) -> Self {
         Self {
             path: sealed.path(),
             first: sealed.name.first_index,

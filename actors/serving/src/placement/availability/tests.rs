@@ -50,7 +50,7 @@ impl Scene {
         self.reports[node].failed.insert(id, LoadFailure::new(reason, false));
     }
 
-    fn of_rollback(&self, reports: &[NodeReport]) -> Availability {
+    fn for_rollback(&self, reports: &[NodeReport]) -> Availability {
         let with = |view: ReadinessView, (node, report): (&NodeId, &NodeReadiness)| {
             view.with(*node, report.clone(), 0).unwrap()
         };
@@ -64,7 +64,9 @@ impl Scene {
     }
 
     fn reason(&self) -> String {
-        let Availability::Lost(reason) = self.of_rollback(&[]) else { panic!("{:?}", self.of_rollback(&[])) };
+        let Availability::Lost(reason) = self.for_rollback(&[]) else {
+            panic!("{:?}", self.for_rollback(&[]))
+        };
         reason
     }
 }
@@ -73,22 +75,22 @@ impl Scene {
 fn a_version_is_lost_only_if_all_its_nodes_have_failed() {
     let mut scene = Scene::new(1_000);
     scene.fail(0, "no such package");
-    assert_eq!(scene.of_rollback(&[]), Availability::Loadable);
+    assert_eq!(scene.for_rollback(&[]), Availability::Loadable);
     scene.fail(1, "no such package");
     let nodes = Vec::from_iter(scene.live.iter().map(NodeId::to_string)).join(", ");
     assert_eq!(scene.reason(), format!("node {nodes}: no such package"));
     scene.reports.pop();
-    assert_eq!(scene.of_rollback(&[]), Availability::Loadable, "a node without a report may have it");
+    assert_eq!(scene.for_rollback(&[]), Availability::Loadable, "a node without a report may have it");
 }
 
 #[test]
 fn memory_decides_only_on_nodes_with_a_strict_budget() {
-    assert_eq!(Scene::new(300).of_rollback(&[]), Availability::Loadable);
-    assert_eq!(Scene::new(299).of_rollback(&[]), Availability::InPlace);
+    assert_eq!(Scene::new(300).for_rollback(&[]), Availability::Loadable);
+    assert_eq!(Scene::new(299).for_rollback(&[]), Availability::InPlace);
     let mut scene = Scene::new(199);
     assert!(scene.reason().contains("model_memory"));
     scene.reports[1].has_strict_budget = false;
-    assert_eq!(scene.of_rollback(&[]), Availability::Loadable);
+    assert_eq!(scene.for_rollback(&[]), Availability::Loadable);
 }
 
 #[test]
@@ -114,9 +116,9 @@ fn a_remote_version_is_lost_if_its_service_fails_on_all_nodes() {
         ..NodeReport::default()
     };
     let reports = Vec::from_iter(scene.live.iter().map(report));
-    assert_eq!(scene.of_rollback(&reports[..1]), Availability::Loaded);
+    assert_eq!(scene.for_rollback(&reports[..1]), Availability::Loaded);
     assert!(
-        matches!(scene.of_rollback(&reports), Availability::Lost(why) if why.ends_with("it refuses connections"))
+        matches!(scene.for_rollback(&reports), Availability::Lost(why) if why.ends_with("it refuses connections"))
     );
 }
 

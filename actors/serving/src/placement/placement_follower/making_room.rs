@@ -30,7 +30,7 @@ fn ranked<'a>(input: &PlacementInput<'a>, name: &ModelName, id: VersionId) -> Op
 fn is_leaving(input: &PlacementInput<'_>, (id, entry): (&VersionId, &Entry)) -> bool {
     let model = input.state.models.get(entry.key.model.as_str());
     matches!(entry.phase, Phase::Loaded { .. })
-        && model.is_some_and(|model| !input.nodes.of(model, id.ordinal).contains(&input.this_node))
+        && model.is_some_and(|model| !input.nodes.get(model, id.ordinal).contains(&input.this_node))
 }
 
 /// Whether a version may take the place of others. Otherwise versions in use would displace each other for ever.
@@ -181,7 +181,7 @@ impl PlacementFollower {
 
     fn held(&self, work: &Work, input: &PlacementInput<'_>) -> Vec<(VersionId, u64, Hold)> {
         work.entries()
-            .filter_map(|(id, entry)| Some((*id, work.memory.of(*id), self.hold(input, *id, entry)?)))
+            .filter_map(|(id, entry)| Some((*id, work.memory.get(*id), self.hold(input, *id, entry)?)))
             .collect()
     }
 

@@ -16,7 +16,7 @@ impl Work {
             match self.models.get(model)?.entries.get(&id)? {
                 // Only a version with a single instance gets extra ones, and each is as large as that one.
                 Entry { phase: Phase::Loaded { version, .. }, .. } => {
-                    Some((version, self.memory.of(id).max(1)))
+                    Some((version, self.memory.get(id).max(1)))
                 }
                 _ => None,
             }

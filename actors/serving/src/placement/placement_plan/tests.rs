@@ -25,7 +25,7 @@ struct Scene {
 }
 
 impl Scene {
-    fn of_nodes(count: usize) -> Self {
+    fn from_nodes(count: usize) -> Self {
         let mut cluster = TestState::default();
         let nodes: Vec<NodeId> = (0..count).map(|_| cluster.join()).collect();
         Self { cluster, live: nodes.iter().copied().collect(), nodes, ..Self::default() }
@@ -98,7 +98,7 @@ fn loads(plan: &PlacementPlan) -> Vec<u64> {
 
 #[test]
 fn a_registered_version_is_loaded_on_every_node() {
-    let mut input = Scene::of_nodes(3);
+    let mut input = Scene::from_nodes(3);
     input.cluster.register("digits");
     for node in &input.nodes {
         assert_eq!(loads(&input.plan_of(*node)), [1]);
@@ -108,7 +108,7 @@ fn a_registered_version_is_loaded_on_every_node() {
 #[test]
 fn a_node_falls_back_to_other_packages_only_while_no_peer_may_serve_the_declared_ones() {
     let fallback = "This version does not load in the environment that its files describe, so it runs on";
-    let mut input = Scene::of_nodes(2);
+    let mut input = Scene::from_nodes(2);
     let id = input.push();
     let this = input.nodes[0];
     let peer = input.nodes[1];
@@ -136,7 +136,7 @@ fn a_node_falls_back_to_other_packages_only_while_no_peer_may_serve_the_declared
 
 #[test]
 fn one_replica_is_loaded_on_one_node_only() {
-    let mut input = Scene::of_nodes(3);
+    let mut input = Scene::from_nodes(3);
     input.cluster.register("digits");
     input.cluster.replicas("digits", 1);
     let loading = input.nodes.iter().filter(|node| !input.plan_of(**node).load.is_empty());
@@ -145,7 +145,7 @@ fn one_replica_is_loaded_on_one_node_only() {
 
 #[test]
 fn what_is_loaded_or_loading_is_not_loaded_again() {
-    let mut input = Scene::of_nodes(1);
+    let mut input = Scene::from_nodes(1);
     let first = input.cluster.register("digits");
     for phase in [LocalPhase::Loading, LOADED, LocalPhase::Unloading] {
         input.has("digits", first, phase);
@@ -156,7 +156,7 @@ fn what_is_loaded_or_loading_is_not_loaded_again() {
 
 #[test]
 fn a_failure_is_tried_again_once_its_back_off_is_over() {
-    let mut input = Scene::of_nodes(1);
+    let mut input = Scene::from_nodes(1);
     let first = input.cluster.register("digits");
     input.has("digits", first, LocalPhase::Failed { retry_due: false });
     assert!(input.plan_of(input.nodes[0]).load.is_empty());
@@ -166,7 +166,7 @@ fn a_failure_is_tried_again_once_its_back_off_is_over() {
 
 #[test]
 fn a_version_that_the_log_calls_failed_is_forgotten() {
-    let mut input = Scene::of_nodes(1);
+    let mut input = Scene::from_nodes(1);
     let first = input.cluster.register("digits");
     input.cluster.failed("digits", first, "truncated");
     let id = input.has("digits", first, LocalPhase::Failed { retry_due: true });
@@ -177,7 +177,7 @@ fn a_version_that_the_log_calls_failed_is_forgotten() {
 
 #[test]
 fn a_deleted_model_is_withdrawn_at_once() {
-    let mut input = Scene::of_nodes(1);
+    let mut input = Scene::from_nodes(1);
     let first = input.cluster.register("digits");
     let id = input.has("digits", first, LOADED);
     input.cluster.delete("digits");
@@ -186,7 +186,7 @@ fn a_deleted_model_is_withdrawn_at_once() {
 
 #[test]
 fn a_deleted_version_is_kept_for_a_grace_since_peers_may_not_know_yet() {
-    let mut input = Scene::of_nodes(1);
+    let mut input = Scene::from_nodes(1);
     let first = input.cluster.register("digits");
     input.cluster.ready("digits", first);
     let second = input.cluster.register("digits");
@@ -199,7 +199,7 @@ fn a_deleted_version_is_kept_for_a_grace_since_peers_may_not_know_yet() {
 
 #[test]
 fn where_a_model_answers_its_next_version_is_loaded_in_waves() {
-    let mut input = Scene::of_nodes(4);
+    let mut input = Scene::from_nodes(4);
     let first = input.cluster.register("digits");
     input.cluster.ready("digits", first);
     let second = input.cluster.register("digits");
@@ -222,7 +222,7 @@ fn where_a_model_answers_its_next_version_is_loaded_in_waves() {
 
 #[test]
 fn where_nothing_of_a_model_answers_it_is_loaded_everywhere_at_once() {
-    let mut input = Scene::of_nodes(3);
+    let mut input = Scene::from_nodes(3);
     let first = input.cluster.register("digits");
     input.cluster.ready("digits", first);
     input.cluster.register("digits");
@@ -238,7 +238,7 @@ fn waves_double() {
 
 #[test]
 fn a_version_waits_until_an_older_namesake_is_gone_from_the_host() {
-    let mut input = Scene::of_nodes(1);
+    let mut input = Scene::from_nodes(1);
     let first = input.cluster.register("digits");
     let of_a_deleted_model = VersionId { model_id: 1, ordinal: first };
     input.local.versions.insert(of_a_deleted_model, LOADED);
@@ -251,7 +251,7 @@ fn a_version_waits_until_an_older_namesake_is_gone_from_the_host() {
 
 #[test]
 fn a_drained_node_keeps_a_version_until_a_placed_node_has_it() {
-    let mut input = Scene::of_nodes(2);
+    let mut input = Scene::from_nodes(2);
     let first = input.cluster.register("digits");
     let drained = input.nodes[0];
     let other = input.nodes[1];
@@ -264,7 +264,7 @@ fn a_drained_node_keeps_a_version_until_a_placed_node_has_it() {
 
 #[test]
 fn a_drained_node_loads_nothing_new() {
-    let mut input = Scene::of_nodes(2);
+    let mut input = Scene::from_nodes(2);
     input.cluster.drain(input.nodes[0]);
     input.cluster.register("digits");
     assert!(input.plan_of(input.nodes[0]).load.is_empty());
@@ -272,7 +272,7 @@ fn a_drained_node_loads_nothing_new() {
 
 #[test]
 fn an_unplaced_node_does_not_count_on_another_unplaced_node() {
-    let mut input = Scene::of_nodes(3);
+    let mut input = Scene::from_nodes(3);
     let first = input.cluster.register("digits");
     input.cluster.replicas("digits", 1);
     let (placed, overflow) = input.placed_and_other("digits");
@@ -286,7 +286,7 @@ fn an_unplaced_node_does_not_count_on_another_unplaced_node() {
 
 #[test]
 fn the_next_node_takes_over_when_the_placed_one_dies() {
-    let mut input = Scene::of_nodes(3);
+    let mut input = Scene::from_nodes(3);
     input.cluster.register("digits");
     input.cluster.replicas("digits", 1);
     let (placed, _) = input.placed_and_other("digits");
@@ -297,7 +297,7 @@ fn the_next_node_takes_over_when_the_placed_one_dies() {
 
 #[test]
 fn a_retired_version_is_released_and_loaded_again_when_it_is_recalled() {
-    let mut input = Scene::of_nodes(1);
+    let mut input = Scene::from_nodes(1);
     let blue = input.cluster.retire_blue("digits");
     let id = input.has("digits", blue, LOADED);
     let plan = input.plan_of(input.nodes[0]);
@@ -315,7 +315,7 @@ fn a_retired_version_is_released_and_loaded_again_when_it_is_recalled() {
 
 #[test]
 fn old_versions_outside_the_route_are_released_and_routed_ones_kept() {
-    let mut input = Scene::of_nodes(1);
+    let mut input = Scene::from_nodes(1);
     let first = input.cluster.register("digits");
     input.cluster.ready("digits", first);
     for _ in 0..VERSIONS_KEPT_WARM_MAX + 1 {
@@ -331,7 +331,7 @@ fn old_versions_outside_the_route_are_released_and_routed_ones_kept() {
 
 #[test]
 fn a_queued_load_is_dropped_when_the_model_is_placed_elsewhere() {
-    let mut input = Scene::of_nodes(2);
+    let mut input = Scene::from_nodes(2);
     let id = input.push();
     input.has("digits", id.ordinal, LocalPhase::Queued);
     let (_, other) = input.placed_and_other("digits");
@@ -342,7 +342,7 @@ fn a_queued_load_is_dropped_when_the_model_is_placed_elsewhere() {
 
 #[test]
 fn a_wave_waits_neither_behind_a_broken_link_nor_for_ever() {
-    let mut input = Scene::of_nodes(2);
+    let mut input = Scene::from_nodes(2);
     let first = input.push();
     input.has("digits", first.ordinal, LOADED);
     input.cluster.register("digits");
@@ -357,7 +357,7 @@ fn a_wave_waits_neither_behind_a_broken_link_nor_for_ever() {
 
 #[test]
 fn a_node_that_reaches_no_holder_loads_the_model_and_releases_it_afterwards() {
-    let mut input = Scene::of_nodes(2);
+    let mut input = Scene::from_nodes(2);
     let id = input.push();
     input.cluster.replicas("digits", 1);
     let (placed, other) = input.placed_and_other("digits");
@@ -379,7 +379,7 @@ fn a_node_that_reaches_no_holder_loads_the_model_and_releases_it_afterwards() {
 
 #[test]
 fn an_idle_version_is_released_and_a_request_at_any_node_loads_it_where_it_is_placed() {
-    let mut input = Scene::of_nodes(2);
+    let mut input = Scene::from_nodes(2);
     let ordinal = input.cluster.register("digits");
     input.cluster.place("digits", 1, Some(60_000));
     let (placed, other) = input.placed_and_other("digits");
@@ -399,7 +399,7 @@ fn an_idle_version_is_released_and_a_request_at_any_node_loads_it_where_it_is_pl
 
 #[test]
 fn with_an_idle_time_a_rollout_keeps_its_versions_loaded_and_an_old_version_can_be_pinned() {
-    let mut input = Scene::of_nodes(1);
+    let mut input = Scene::from_nodes(1);
     let versions: Vec<VersionId> = (0..VERSIONS_KEPT_WARM_MAX + 4).map(|_| input.push()).collect();
     input.cluster.start_rollout("next", canary("digits", "v1", "v2", 100_000));
     input.cluster.place("digits", 0, Some(60_000));
@@ -451,7 +451,7 @@ proptest! {
         rounds in prop::collection::vec(prop::collection::vec((0..3_usize, 0..12_u32, 0..6_usize), 1..4), 1..50),
     ) {
         let names: [ModelName; 3] = ["a", "b", "c"].map(|name| name.parse().unwrap());
-        let mut input = Scene::of_nodes(3);
+        let mut input = Scene::from_nodes(3);
         let mut changes = ModelChanges::default();
         let this_node = input.nodes[0];
         let mut plans = BTreeMap::new();

@@ -158,9 +158,14 @@ fn simulate(model: Model, load: f64, rows: u32, bound: QueueTime, patience: Opti
             TimeLimits { deadline: patience.map(|patience| now + patience), timeout: None, queued_at: now };
         let admitted = match pace.wait(ahead, model.parallelism, now) {
             Some(wait) => {
-                limits.allow(wait, pace.of_coming_run(1).unwrap()).is_ok()
+                limits.allow(wait, pace.for_coming_run(1).unwrap()).is_ok()
                     && gate
-                        .admit(wait, pace.of_run(model.parallelism.max_rows).unwrap(), model.parallelism, now)
+                        .admit(
+                            wait,
+                            pace.for_run(model.parallelism.max_rows).unwrap(),
+                            model.parallelism,
+                            now,
+                        )
                         .is_ok()
             }
             None => true,
@@ -270,7 +275,7 @@ fn closed_loop_after_overload(model: Model, callers: usize, seconds: usize) -> V
         let Some(refused) = refused.get_mut((now - began).as_secs() as usize) else { break };
         note_ended(&mut pace, &mut runs, now);
         let wait = pace.wait(Backlog { requests: waiting, rows: waiting }, model.parallelism, now);
-        let full_run = pace.of_run(model.parallelism.max_rows);
+        let full_run = pace.for_run(model.parallelism.max_rows);
         match wait.zip(full_run).map(|(wait, full_run)| gate.admit(wait, full_run, model.parallelism, now)) {
             Some(Err(_)) => {
                 *refused += 1;

@@ -20,7 +20,7 @@ pub(crate) enum UsualSize {
 }
 
 impl UsualSize {
-    pub(crate) fn of(signature: &Signature) -> Self {
+    pub(crate) fn new(signature: &Signature) -> Self {
         let batch_axes = usize::from(signature.batchable);
         let varies = |spec: &TensorSpec| {
             let unknown_rank = spec.shape.is_empty();
@@ -65,7 +65,7 @@ mod tests {
             ..Default::default()
         };
         let checked = check("m", &signature, request);
-        checked.is_ok_and(|checked| UsualSize::of(&signature).has(&checked))
+        checked.is_ok_and(|checked| UsualSize::new(&signature).has(&checked))
     }
 
     #[test]

@@ -39,7 +39,7 @@ static FORMER_ACTIONS: OnceLock<[libc::sigaction; SIGNALS.len()]> = OnceLock::ne
 impl CrashSuspect {
     const NOBODY: Self = Self { bytes: [0; NAME_BYTES_MAX], length: 0 };
 
-    pub(crate) fn of(version: &VersionKey) -> Self {
+    pub(crate) fn new(version: &VersionKey) -> Self {
         let line = format!("{} {}\n", version.model, version.ordinal);
         let mut suspect = Self::NOBODY;
         if let Some(place) = suspect.bytes.get_mut(..line.len()) {

@@ -42,7 +42,7 @@ impl LoadedVersion {
         let open = move || {
             let plan = &version.plan;
             let signature = version.effective.listed();
-            let background = Background::of_request(&signature, &plan.input_rules, background)?;
+            let background = Background::from_request(&signature, &plan.input_rules, background)?;
             Explainer::open(&plan.runtime, &plan.file, &signature, &plan.classes, background, &options)
         };
         in_background(open).await.unwrap_or_else(|panic| Err(ExplainerError::Model(panic.to_string())))

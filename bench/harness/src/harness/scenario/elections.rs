@@ -27,7 +27,7 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     for (node, running) in all_running.into_iter().enumerate() {
         let outcome = running.finish()?;
         ensure!(outcome.answered > 0, "node {} answered nothing", node + 1);
-        let sample = RoundFigures::of(&outcome);
+        let sample = RoundFigures::new(&outcome);
         measurements.push(LoadSeries {
             scenario: NAME.to_owned(),
             contestant: format!("tiny at node {} of 3, 64 clients", node + 1),

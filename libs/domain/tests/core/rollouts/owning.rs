@@ -257,7 +257,7 @@ fn a_decision_is_remembered_while_its_candidate_exists_however_busy_other_models
         log.accept(abort(&format!("r{number}")));
     }
     let rollouts = &log.state.rollouts;
-    assert_eq!([rollouts.of_model("busy").count(), rollouts.recent().count()], [FINISHED_KEPT_MAX; 2]);
+    assert_eq!([rollouts.for_model("busy").count(), rollouts.recent().count()], [FINISHED_KEPT_MAX; 2]);
     assert_eq!(log.apply(start("quiet", canary())).0, vec![], "the manifest is unchanged");
 
     let undone = log.state.after(&crate::plans::undo("quiet")).unwrap();

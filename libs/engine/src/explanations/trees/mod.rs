@@ -81,7 +81,7 @@ impl PreparedTrees {
             (Some(booster), _) => of_booster(booster, signature, background)?,
             (None, Some(file)) => {
                 // Explanations of a Python model add up to the answer itself. Those of a compiled file do not have to.
-                let is_file = matches!(ModelKind::of(path), Ok(ModelKind::Trees));
+                let is_file = matches!(ModelKind::new(path), Ok(ModelKind::Trees));
                 of_plan(file, background, output)
                     .filter(|(trees, _)| is_file || trees.link == Link::Identity)?
             }
@@ -174,7 +174,7 @@ impl PreparedTrees {
             session.fill(&[Arc::new(checked::to_native(signature, request).ok()?)]);
             let ran = session.run(stop).ok()?;
             let column = ran.columns.get(output)?;
-            let elements = Elements::of(column.data_type, &column.raw);
+            let elements = Elements::new(column.data_type, &column.raw);
             let answer = elements.iter().filter_map(|element| float(column.data_type, element));
             are_close(&answer.collect::<Vec<_>>(), &expected).then_some(())
         };

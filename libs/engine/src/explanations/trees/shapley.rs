@@ -84,8 +84,8 @@ impl ShapleyWalk<'_> {
             Branch::Leaf(leaf) => {
                 let weight = self.trees.weight(leaf, self.sum) * f64::from(rows.count_ones());
                 return Below {
-                    for_row: weight * self.shares.of(way.from_row, way.from_background),
-                    against_background: weight * self.shares.of(way.from_background, way.from_row),
+                    for_row: weight * self.shares.get(way.from_row, way.from_background),
+                    against_background: weight * self.shares.get(way.from_background, way.from_row),
                 };
             }
         };

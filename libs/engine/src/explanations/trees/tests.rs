@@ -60,7 +60,7 @@ fn rows(random: &mut Random, rows: usize, columns: usize) -> (InputRows, Columns
     let shape = vec![rows as i64, columns as i64];
     let input = TableInput { name: "x".to_owned(), shape, raw: fp32_bytes(&values).into() };
     let Background(table) = Background::new(&signature(), vec![input]).unwrap();
-    let columns = Columns::of(&signature(), &table, &Groups::new()).unwrap();
+    let columns = Columns::new(&signature(), &table, &Groups::new()).unwrap();
     (table, columns)
 }
 

@@ -68,7 +68,7 @@ pub(super) struct AlikeRows<'a> {
 
 impl<'a> Feeds<'a> {
     /// Finds the model's inputs in the log.
-    pub(super) fn of(log: &'a LogFiles, replayed: &'a ReplayedModel) -> Result<Self, RowsError> {
+    pub(super) fn new(log: &'a LogFiles, replayed: &'a ReplayedModel) -> Result<Self, RowsError> {
         let logged = log.index_of("inputs");
         let inputs = replayed.model.inputs();
         let wanted = Vec::from_iter(inputs.iter().filter(|input| input.name != PARAMETERS_INPUT));

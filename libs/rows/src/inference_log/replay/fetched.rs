@@ -60,12 +60,12 @@ impl FetchedLog {
 
     /// Makes a user's condition read each field under all its spellings and number types.
     pub async fn condition(condition: &str, columns: &Path) -> Result<String, RowsError> {
-        Ok(condition::over_all_fields(condition, &LogFiles::of_file(columns).await?.schemas()[0]))
+        Ok(condition::over_all_fields(condition, &LogFiles::from_file(columns).await?.schemas()[0]))
     }
 
     /// Opens the result of [`Self::query`], as Parquet.
     pub async fn open(file: &Path) -> Result<Self, RowsError> {
-        let log = LogFiles::of_file(file).await?;
+        let log = LogFiles::from_file(file).await?;
         let groups = log.row_groups(i64::MIN..i64::MAX).await?;
         let mut chosen = Vec::new();
         let mut decisions = Vec::new();
@@ -145,7 +145,7 @@ impl FetchedLog {
         if requests.is_empty() {
             return Ok(found);
         }
-        let feeds = Feeds::of(&self.log, replayed)?;
+        let feeds = Feeds::new(&self.log, replayed)?;
         let mut windows = Windows::new(&self.groups, &feeds.fields, &requests);
         while let Some(window) = windows.next().await? {
             for alike in feeds.inputs(&window, &mut Skipped::default())? {

@@ -118,7 +118,7 @@ pub(crate) async fn replay(
     chosen: &[ChosenRow],
     receiver: &mut impl RowReceiver,
 ) -> Result<Skipped, RowsError> {
-    let feeds = Feeds::of(log, replayed)?;
+    let feeds = Feeds::new(log, replayed)?;
     let is_whole = replayed.needs_whole_requests();
     let mut skipped = Skipped::default();
     let requests = if is_whole {
@@ -186,7 +186,7 @@ fn score(
     let index = Arc::new(Field::new(INDEX, DataType::Int64, true));
     if !is_whole {
         let kept = RecordBatch::try_new(Arc::new(Schema::new([index])), vec![indexes])?;
-        return scorer.answer(&PlacedBatch::of(rows, &kept)?).map(Ok);
+        return scorer.answer(&PlacedBatch::new(rows, &kept)?).map(Ok);
     }
     let answers = match scorer.answer_request(rows)? {
         Ok(answers) => answers,

@@ -26,7 +26,7 @@ pub(super) struct Bins {
 
 impl Bins {
     /// `None` unless the field has only numbers, and many different ones.
-    pub(super) fn of_field(
+    pub(super) fn from_field(
         field: &LogField,
         log: &LogFiles,
         groups: &[RowGroup],
@@ -48,10 +48,10 @@ impl Bins {
             }
             Ok(())
         })?;
-        Ok(Self::of(sample.into_inner()))
+        Ok(Self::new(sample.into_inner()))
     }
 
-    fn of(mut sample: Vec<f64>) -> Option<Self> {
+    fn new(mut sample: Vec<f64>) -> Option<Self> {
         sample.sort_unstable_by(f64::total_cmp);
         sample.chunk_by(|one, next| one == next).nth(VALUES_MAX)?;
         let quantile = |share: f64| sample[(share * sample.len() as f64) as usize];
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     fn edges(sample: impl Iterator<Item = f64>) -> Option<Vec<f64>> {
-        Bins::of(sample.collect()).map(|bins| bins.edges)
+        Bins::new(sample.collect()).map(|bins| bins.edges)
     }
 
     #[test]

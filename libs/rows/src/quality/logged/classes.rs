@@ -23,7 +23,7 @@ pub(super) struct ModelClasses {
 
 impl ModelClasses {
     /// `names` has the name of each class number in `predictions`, and `listed` the classes of the query.
-    pub(super) fn of(
+    pub(super) fn new(
         predictions: &Predictions,
         names: &[String],
         listed: Vec<String>,

@@ -19,7 +19,7 @@ pub(super) struct Codes {
 }
 
 impl Codes {
-    pub(super) fn of(values: &ArrayRef) -> Result<Self, RowsError> {
+    pub(super) fn new(values: &ArrayRef) -> Result<Self, RowsError> {
         if values.data_type().is_signed_integer() {
             let numbers = cast(values, &DataType::Int64)?;
             let numbers = numbers.as_primitive::<Int64Type>();
@@ -41,8 +41,8 @@ impl Codes {
     }
 
     /// `types` has one array for each type of a field.
-    pub(super) fn of_all(types: &[ArrayRef]) -> Result<Vec<Self>, RowsError> {
-        types.iter().map(Self::of).collect()
+    pub(super) fn from_all(types: &[ArrayRef]) -> Result<Vec<Self>, RowsError> {
+        types.iter().map(Self::new).collect()
     }
 
     pub(super) fn code(&self, row: usize) -> Option<usize> {

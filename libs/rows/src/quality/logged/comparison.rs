@@ -227,8 +227,8 @@ async fn add_shadows(
         else {
             return Ok(());
         };
-        let is_of_model = Codes::of(models)?.is_any_of(&[model]);
-        let shadows = Codes::of(shadows)?;
+        let is_of_model = Codes::new(models)?.is_any_of(&[model]);
+        let shadows = Codes::new(shadows)?;
         let ids = prediction_ids(decisions, Some(&integers(rows)?))?;
         let outputs = outputs.batch(others)?;
         for (side, version) in versions.iter().enumerate() {
@@ -295,13 +295,13 @@ fn measure(
             let rows: Vec<LabelledRow> = cases.iter().map(|case| row(case, side)).collect();
             reader.sample(&readings[side], &found[side], rows.iter())
         });
-        (samples, Units::of(cases.iter().map(|case| case.row.unit)))
+        (samples, Units::new(cases.iter().map(|case| case.row.unit)))
     };
     let compare = |samples: &[LabelledSample; 2], cases: &[Case], units: &Units, failed: &[bool]| {
         let evaluate = |sample: &LabelledSample| {
             custom.evaluate(sample, cells, &cases.iter().map(|case| case.row.index))
         };
-        let terms = CustomTerms::of_pair(samples, failed, evaluate);
+        let terms = CustomTerms::from_pair(samples, failed, evaluate);
         let [baseline, candidate] = [0, 1].map(|side| {
             let mut metrics = samples[side].compared_metrics(units);
             metrics.extend(terms[side].measure(&(0..cases.len()), &samples[side], units));

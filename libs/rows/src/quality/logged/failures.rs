@@ -30,9 +30,9 @@ pub(super) fn count<Loader>(
         };
         let times = integers(time)?;
         let ids = cast(decision, &DataType::Utf8)?;
-        let versions = Codes::of(version)?;
+        let versions = Codes::new(version)?;
         let ids = ids.as_string::<i32>();
-        let is_ok = Codes::of(outcome)?.is_any_of(&["OK"]);
+        let is_ok = Codes::new(outcome)?.is_any_of(&["OK"]);
         let is_answered_by = labels.each_ref().map(|version| versions.is_any_of(&[version]));
         let is_first = |row: usize| row == 0 || ids.value(row - 1) != ids.value(row);
         let rows = (0..batch.rows).filter(|row| period.contains(&times.value(*row)) && is_first(*row));

@@ -249,7 +249,7 @@ impl Version {
             let count = self.rows_of(key);
             let indexes = (0..count).map(|at| if is_whole { at } else { members[at] as usize });
             let rows = indexes.clone().map(|index| &self.rows.rows[index]);
-            let units = Units::of(rows.clone().map(|row| row.unit));
+            let units = Units::new(rows.clone().map(|row| row.unit));
             let sample = reader.sample(reading, &self.rows.predictions, rows);
             group.measured_rows = count as u64;
             if is_whole {

@@ -213,12 +213,12 @@ impl Join<'_> {
             return Ok(());
         };
         let times = integers(time)?;
-        let versions = Codes::of(version)?;
+        let versions = Codes::new(version)?;
         let times: &[i64] = times.values();
         let (key, others) = others.split_at(self.key.len());
         let (segments, others) = others.split_at(self.segments.len());
         let (custom, outputs) = others.split_at(self.custom.fields.len());
-        let mut is_wanted = self.wanted_rows(&Codes::of(outcome)?, &versions);
+        let mut is_wanted = self.wanted_rows(&Codes::new(outcome)?, &versions);
         let outputs = self.outputs.batch(outputs)?;
         // An item that a ranking has not returned has no label, not even the `missing` one.
         if let Some((ranks, keys)) = rank.first().zip(item_key.first()) {
@@ -236,14 +236,14 @@ impl Join<'_> {
         }
         let codes = |(types, bins): (&Vec<ArrayRef>, &Option<Bins>)| match bins {
             Some(bins) => types.iter().map(|values| bins.codes(values)).collect(),
-            None => Codes::of_all(types),
+            None => Codes::from_all(types),
         };
         let segments: Vec<Vec<Codes>> =
             segments.iter().zip(&self.bins).map(codes).collect::<Result<_, _>>()?;
         let in_request = row.first().map(integers).transpose()?;
         let (keys, found) = self.look_up(key, in_request.as_ref(), times, &rows)?;
         let custom = custom.iter().map(|types| FieldValues::new(types)).collect::<Result<Vec<_>, _>>()?;
-        let units = self.unit.of_rows(unit, times.len())?;
+        let units = self.unit.for_rows(unit, times.len())?;
 
         let mut shared = joined.lock();
         let versions = shared.versions.numbers(&[versions], &rows);

@@ -12,7 +12,7 @@ use super::labels::LabelIndex;
 /// If more than one in this many labels of predicted keys comes at the wrong time, the report says so.
 const WRONG_TIME_AMONG: u64 = 10;
 
-pub(super) fn of(
+pub(super) fn build(
     query: &QualityQuery,
     labels: &LabelIndex,
     counts: &LabelCounts,

@@ -79,7 +79,7 @@ pub(super) enum JoinKey<'a> {
 
 impl<'a> JoinKey<'a> {
     /// `007` is the number 7 only if `is_numeric`, because the other side of the join has lost such zeros.
-    pub(super) fn of_text(text: &'a [u8], is_numeric: bool) -> Self {
+    pub(super) fn from_text(text: &'a [u8], is_numeric: bool) -> Self {
         let whole = || {
             let text = if is_numeric { text.trim_ascii() } else { text };
             let unsigned = text.strip_prefix(b"-").unwrap_or(text);
@@ -113,7 +113,7 @@ pub(super) fn for_each_key(
 ) -> Result<(), RowsError> {
     let mut take_text = |row: usize, text: &[u8]| {
         if !text.is_empty() {
-            take(row, JoinKey::of_text(text, is_numeric), Some(text));
+            take(row, JoinKey::from_text(text, is_numeric), Some(text));
         }
     };
     match keys.data_type() {
@@ -187,7 +187,7 @@ mod tests {
             ("99999999999999999999", true, None),
         ] {
             let expected = expected.map_or(JoinKey::Text(text.as_bytes()), JoinKey::Whole);
-            assert_eq!(JoinKey::of_text(text.as_bytes(), is_numeric), expected, "{text}");
+            assert_eq!(JoinKey::from_text(text.as_bytes(), is_numeric), expected, "{text}");
         }
     }
 }

@@ -95,7 +95,7 @@ impl LabelEntries {
         self.entries.len()
     }
 
-    fn of_key(&self, key: u64) -> &[Entry] {
+    fn for_key(&self, key: u64) -> &[Entry] {
         self.by_key.get(&key).map_or(&[], |range| &self.entries[range.start as usize..range.end as usize])
     }
 
@@ -105,12 +105,12 @@ impl LabelEntries {
 
     /// Whether labels have the key, and [`Self::find`] was never asked for it.
     pub(super) fn is_unknown(&self, key: u64) -> bool {
-        self.of_key(key).first().is_some_and(|first| !first.is_predicted.load(Relaxed))
+        self.for_key(key).first().is_some_and(|first| !first.is_predicted.load(Relaxed))
     }
 
     /// Picks among the labels of the key that follow the prediction within `after`.
     pub(super) fn find(&self, key: u64, predicted_at: i64) -> LabelMatch {
-        let entries = self.of_key(key);
+        let entries = self.for_key(key);
         let Some(oldest) = entries.first() else { return LabelMatch::Nothing };
         let Range { start, end } = self.following(entries, predicted_at);
         // Reading first keeps the cores from taking a frequent key's memory from each other.

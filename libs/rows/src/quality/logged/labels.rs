@@ -98,7 +98,7 @@ impl LabelIndex {
         Self { rules, key_fields, ..Self::default() }
     }
 
-    pub(super) async fn of_table(
+    pub(super) async fn from_table(
         table: &LabelTable,
         rules: JoinRules,
         budget: &Budget,
@@ -108,7 +108,7 @@ impl LabelIndex {
             RowsError::Unusable(error.reason().map(said))
         };
         let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
-        let csv = CsvForm::of(table.csv.iter().map(|(key, value)| (key.as_str(), value.as_str())));
+        let csv = CsvForm::new(table.csv.iter().map(|(key, value)| (key.as_str(), value.as_str())));
         let selection = Selection {
             from: table.from.clone(),
             query: table.query.clone(),
@@ -175,7 +175,7 @@ impl LabelIndex {
     }
 
     /// Feedback belongs to its prediction however late it was sent, so its time is not read.
-    pub(super) async fn of_feedback(
+    pub(super) async fn from_feedback(
         recording: &LoggedTables,
         rules: JoinRules,
         budget: &Budget,
@@ -231,7 +231,7 @@ impl LabelIndex {
                 .map(|number| number.filter(|number| number.is_finite()).map(&mut intern))
                 .collect());
         }
-        let codes = Codes::of(column)?;
+        let codes = Codes::new(column)?;
         let mut rows = vec![0; codes.texts.len()];
         codes.rows.iter().flatten().for_each(|code| rows[code as usize] += 1);
         let value = |(text, rows): (Option<&str>, u64)| {
@@ -312,7 +312,7 @@ impl LabelIndex {
     pub(super) fn unusable(&self, usable: u64, causes: &[(UnusableCause, u64)]) -> UnusableLabels {
         let LabelCounts { not_served, too_late, .. } = self.counts();
         let own = [(UnusableCause::NotServed, not_served), (UnusableCause::TooLate, too_late)];
-        UnusableLabels::of(usable, &[causes, &own].concat())
+        UnusableLabels::new(usable, &[causes, &own].concat())
     }
 
     /// What became of the labels in the join.

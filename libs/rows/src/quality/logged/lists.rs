@@ -87,7 +87,7 @@ pub(super) async fn report(
         report.unusable_rows += u64::from(gains.is_none() && labels().all(|label| label.is_some()));
         // Without `missing`, nothing is known of a request whose returned items have all been erased.
         let gains = gains.filter(|gains| !gains.is_empty() || request.has_failed || join.missing.is_some());
-        request.scores = gains.map(|gains| ListScores::of(&gains, ranking.k));
+        request.scores = gains.map(|gains| ListScores::new(&gains, ranking.k));
     }
     let unusable = report.unusable_rows;
     report.notes.push(format!("Each row is a request, and the metrics count its first {} items.", ranking.k));
@@ -168,7 +168,7 @@ fn add(
     let places = integers(row)?;
     let epochs = integers(epoch)?;
     let ranks = rank.first().map(integers).transpose()?;
-    let is_ok = Codes::of(outcome)?.is_any_of(&["OK"]);
+    let is_ok = Codes::new(outcome)?.is_any_of(&["OK"]);
     let decisions = cast(decision, &DataType::Utf8)?;
     let decisions = decisions.as_string::<i32>();
     let any_rank = |row: usize| ranks.as_ref().filter(|it| it.is_valid(row)).map(|it| it.value(row));
@@ -176,7 +176,7 @@ fn add(
         let rank = any_rank(row)?;
         item_key.iter().any(|keys| keys.is_valid(row)).then_some(rank)
     };
-    let id_of = |row: usize| JoinKey::of_text(decisions.value(row).as_bytes(), false).fingerprint();
+    let id_of = |row: usize| JoinKey::from_text(decisions.value(row).as_bytes(), false).fingerprint();
     let drawn = |row: usize| (measurement.draw_of)(decisions.value(row))?.ordinal;
     let counts = |row: &usize| {
         let is_first = || *row == 0 || decisions.value(*row - 1) != decisions.value(*row);
@@ -190,17 +190,17 @@ fn add(
         .partition(|row| times.value(*row as usize) <= join.complete_until);
     let (key, segments) = others.split_at(join.key.len());
     let (_, found) = join.look_up(key, Some(&places), times.values(), &rows)?;
-    let units = join.unit.of_rows(unit, batch.rows)?;
+    let units = join.unit.for_rows(unit, batch.rows)?;
     let codes = |(types, bins): (&Vec<ArrayRef>, &Option<super::bins::Bins>)| match bins {
         Some(bins) => types.iter().map(|values| bins.codes(values)).collect(),
-        None => Codes::of_all(types),
+        None => Codes::from_all(types),
     };
     let segments: Vec<Vec<Codes>> = segments.iter().zip(&join.bins).map(codes).collect::<Result<_, _>>()?;
     let mut all = all.lock();
     let known = all.by_id.len() + all.pending.len();
     let pending = pending.into_iter().map(|row| row as usize).filter(|row| any_rank(*row).is_some());
     all.pending.extend(pending.map(|row| (id_of(row), ())));
-    let versions = all.versions.numbers(&[Codes::of(version)?], &rows);
+    let versions = all.versions.numbers(&[Codes::new(version)?], &rows);
     let segments = Vec::from_iter(
         all.segments.iter_mut().zip(&segments).map(|(values, codes)| values.numbers(codes, &rows)),
     );
@@ -289,7 +289,7 @@ fn by_group(join: &Join<'_>, read: &Requests, requests: &[Request]) -> Result<Ve
 fn measured(requests: &[&Request]) -> (u64, MetricValues) {
     let (scores, units): (Vec<ListScores>, Vec<u64>) =
         requests.iter().filter_map(|it| Some((it.scores?, it.unit))).unzip();
-    (scores.len() as u64, lists::metrics(&scores, &Units::of(units.into_iter())))
+    (scores.len() as u64, lists::metrics(&scores, &Units::new(units.into_iter())))
 }
 
 /// A drawn request counts for its version even if that has not answered it.

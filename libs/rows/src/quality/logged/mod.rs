@@ -135,13 +135,13 @@ impl QualityMeasurement<'_> {
         };
         let budget = Budget { used: AtomicUsize::new(0), limit: memory::for_queries() };
         let mut labels = match &query.labels {
-            Some(table) => Box::pin(LabelIndex::of_table(table, rules, &budget)).await?,
-            None => Box::pin(LabelIndex::of_feedback(self.recording, rules, &budget)).await?,
+            Some(table) => Box::pin(LabelIndex::from_table(table, rules, &budget)).await?,
+            None => Box::pin(LabelIndex::from_feedback(self.recording, rules, &budget)).await?,
         };
         let missing = query.missing.as_ref().and_then(|missing| labels.intern(missing));
         let groups = log.row_groups(query.from_us..query.until_us.max(query.now_us)).await?;
         let bins = |(field, name): (&LogField, &String)| {
-            if query.categorical.contains(name) { Ok(None) } else { Bins::of_field(field, log, &groups) }
+            if query.categorical.contains(name) { Ok(None) } else { Bins::from_field(field, log, &groups) }
         };
         let bins = segments.iter().zip(&query.segments).map(bins).collect::<Result<_, _>>()?;
         let superseded = Box::pin(Superseded::in_log(log, query.from_us)).await?;
@@ -177,7 +177,7 @@ impl QualityMeasurement<'_> {
             labels: Some(counts),
             custom_names: custom.names.clone(),
             unusable_rows: joined.unlabelled.without_key + joined.unlabelled.conflict,
-            notes: join_notes::of(query, &labels, &counts, &joined),
+            notes: join_notes::build(query, &labels, &counts, &joined),
             ..QualityReport::default()
         };
         let uneven = join_notes::uneven_coverage(&joined);

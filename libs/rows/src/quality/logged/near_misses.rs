@@ -27,8 +27,9 @@ enum Cause {
 
 impl Cause {
     /// The two texts must have the same [`loose`] fingerprint. `None` if they are the same key.
-    fn of(one: &str, other: &str, is_numeric: bool) -> Option<Self> {
-        if JoinKey::of_text(one.as_bytes(), is_numeric) == JoinKey::of_text(other.as_bytes(), is_numeric) {
+    fn new(one: &str, other: &str, is_numeric: bool) -> Option<Self> {
+        if JoinKey::from_text(one.as_bytes(), is_numeric) == JoinKey::from_text(other.as_bytes(), is_numeric)
+        {
             return None;
         }
         let one = one.trim();
@@ -68,7 +69,7 @@ fn without_midnight(text: &str) -> &str {
 fn loose(texts: &[&str]) -> u64 {
     texts.iter().fold(0, |all, text| {
         let text = without_midnight(text.trim()).to_lowercase();
-        with_row(all, JoinKey::of_text(text.as_bytes(), true).fingerprint().cast_signed())
+        with_row(all, JoinKey::from_text(text.as_bytes(), true).fingerprint().cast_signed())
     })
 }
 
@@ -76,7 +77,7 @@ fn loose(texts: &[&str]) -> u64 {
 struct KeyTexts(Vec<Vec<ArrayRef>>);
 
 impl KeyTexts {
-    fn of<'a>(fields: impl Iterator<Item = &'a [ArrayRef]>) -> Self {
+    fn new<'a>(fields: impl Iterator<Item = &'a [ArrayRef]>) -> Self {
         let texts = |types: &[ArrayRef]| {
             types.iter().filter_map(|values| cast(values, &DataType::Utf8).ok()).collect()
         };
@@ -109,7 +110,7 @@ pub(super) fn find(
     let found = Mutex::new(FastMap::<u64, Cause>::default());
     for_each_batch(groups, key, |_, batch| {
         let mut exact = None;
-        let texts = KeyTexts::of(batch.fields.iter().map(Vec::as_slice));
+        let texts = KeyTexts::new(batch.fields.iter().map(Vec::as_slice));
         for (field, types) in labels.key_fields.iter().zip(&batch.fields) {
             exact = Some(combined(exact, field.plain(types, batch.rows)?));
         }
@@ -120,7 +121,7 @@ pub(super) fn find(
             let Some(of_label) = unknown.get(&fingerprint) else { continue };
             let mut fields = logged.iter().zip(of_label).zip(&labels.key_fields);
             let cause = fields
-                .find_map(|((logged, of_label), field)| Cause::of(logged, of_label, field.is_numeric()));
+                .find_map(|((logged, of_label), field)| Cause::new(logged, of_label, field.is_numeric()));
             found.lock().extend(cause.map(|cause| (fingerprint, cause)));
         }
         Ok(())
@@ -143,7 +144,7 @@ fn unknown_keys(labels: &LabelIndex) -> Result<FastMap<u64, Vec<String>>, RowsEr
     for batch in 0..labels.key_fields.first().map_or(0, |field| field.batches.len()) {
         let keys: Vec<ArrayRef> =
             labels.key_fields.iter().map(|field| ArrayRef::clone(&field.batches[batch])).collect();
-        let texts = KeyTexts::of(keys.chunks(1));
+        let texts = KeyTexts::new(keys.chunks(1));
         for (row, key) in labels.fingerprints(&keys)?.into_iter().enumerate() {
             if unknown.len() < KEYS_MAX
                 && key.is_some_and(|key| labels.entries.is_unknown(key))
@@ -170,7 +171,7 @@ mod tests {
             ("2025-03-01 00:00:00+00:00", "2025-03-01", Cause::Midnight),
         ] {
             assert_eq!(
-                (loose(&[one]), Cause::of(one, other, false)),
+                (loose(&[one]), Cause::new(one, other, false)),
                 (loose(&[other]), Some(cause)),
                 "{one}"
             );

@@ -146,7 +146,7 @@ impl ChosenOutputs {
             }
         }
         let classes = of_classes.iter().flatten().filter(|classes| !classes.data_type().is_nested());
-        Ok(OutputBatch { scores, classes: classes.map(Codes::of).collect::<Result<_, _>>()? })
+        Ok(OutputBatch { scores, classes: classes.map(Codes::new).collect::<Result<_, _>>()? })
     }
 }
 

@@ -115,7 +115,7 @@ fn newest(
         let rows = integers(rows)?;
         let ranks = integers(ranks)?;
         let decisions = cast(decisions, &DataType::Utf8)?;
-        let is_of_version = Codes::of(versions)?.is_any_of(&[version]);
+        let is_of_version = Codes::new(versions)?.is_any_of(&[version]);
         let (requests, count, from) = &mut *kept.lock();
         for at in (0..batch.rows).filter(|at| is_of_version[*at] && ranks.is_valid(*at)) {
             if !(*from..measurement.query.until_us).contains(&times.value(at)) {
@@ -173,7 +173,7 @@ async fn add_shadow(
         let decisions = cast(decisions, &DataType::Utf8)?;
         let rows = integers(rows)?;
         let outputs = outputs.batch(others)?;
-        let is_of_version = Codes::of(versions)?.is_any_of(candidate);
+        let is_of_version = Codes::new(versions)?.is_any_of(candidate);
         let mut by_id = by_id.lock();
         for at in (0..batch.rows).filter(|at| is_of_version[*at]) {
             let Some(candidates) = by_id.get_mut(decisions.as_string::<i32>().value(at)) else { continue };

@@ -18,7 +18,7 @@ pub(super) struct OwnClasses {
 impl OwnClasses {
     /// `None` if the query lists the classes, or the version predicts others, as a model does that renames them in its last
     /// step. `predicted` has the name of each predicted class by its number.
-    pub(super) fn of(
+    pub(super) fn new(
         query: &QualityQuery,
         version: &str,
         predictions: &Predictions,

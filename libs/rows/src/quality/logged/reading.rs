@@ -49,7 +49,7 @@ enum Score {
 }
 
 impl Score {
-    fn of(self, scores: &[f64]) -> f64 {
+    fn compute(self, scores: &[f64]) -> f64 {
         match self {
             Self::Column(column) => scores[column],
             Self::Difference(column) => scores[column] - scores[1 - column],
@@ -157,10 +157,10 @@ impl<'a> QueryReader<'a> {
         let labels = self.labels.as_deref().unwrap_or_default();
         let width = predictions.width;
         let is_inferred = self.query.classes.is_empty()
-            && OwnClasses::of(self.query, version, predictions, &self.classes, labels).is_none()
+            && OwnClasses::new(self.query, version, predictions, &self.classes, labels).is_none()
             && (width > 1 || width == 1 && !predictions.score_contradicts_classes());
         let mut model =
-            is_inferred.then(|| ModelClasses::of(predictions, &self.classes, Vec::new()).ok()).flatten();
+            is_inferred.then(|| ModelClasses::new(predictions, &self.classes, Vec::new()).ok()).flatten();
         if let Some(model) = model.as_mut()
             && width > 2
         {
@@ -192,7 +192,7 @@ impl<'a> QueryReader<'a> {
             return Err(format!("score: there are {width} values in each row, and no column {}", column + 1));
         }
         let has_classes = predictions.classes.iter().any(|class| *class != NONE);
-        let own = OwnClasses::of(
+        let own = OwnClasses::new(
             query,
             version,
             predictions,
@@ -249,7 +249,7 @@ impl<'a> QueryReader<'a> {
         }
         let mut model = match &own {
             Some(own) => own.model(),
-            None => ModelClasses::of(
+            None => ModelClasses::new(
                 predictions,
                 &self.classes,
                 query.classes.iter().map(|class| plain(class)).collect(),
@@ -527,8 +527,9 @@ impl<'a> QueryReader<'a> {
         predictions: &Predictions,
         rows: impl Iterator<Item = &'row LabelledRow> + Clone,
     ) -> LabelledSample {
-        let score =
-            |row: &LabelledRow| reading.score.map_or(0.0, |score| score.of(predictions.scores(row.index)));
+        let score = |row: &LabelledRow| {
+            reading.score.map_or(0.0, |score| score.compute(predictions.scores(row.index)))
+        };
         let Some(classifier) = &reading.classifier else {
             let labels: Vec<f64> = rows.clone().map(|row| self.number(row)).collect();
             return LabelledSample::Numbers(NumberSample { labels, predictions: rows.map(score).collect() });

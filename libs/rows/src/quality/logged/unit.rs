@@ -40,7 +40,7 @@ impl Unit {
     }
 
     /// Takes the values of [`Self::field`]. A row without a unit has `None`.
-    pub(super) fn of_rows(&self, types: &[ArrayRef], rows: usize) -> Result<Vec<Option<u64>>, RowsError> {
+    pub(super) fn for_rows(&self, types: &[ArrayRef], rows: usize) -> Result<Vec<Option<u64>>, RowsError> {
         let (Self::Bucket(draw_of), [ids]) = (self, types) else {
             return fingerprints(types, rows, false, |unit| unit.fingerprint());
         };
@@ -119,7 +119,7 @@ fn sample([by_key, by_bucket]: [&Unit; 2], key: &[LogField], groups: &[RowGroup]
     for group in groups.iter().rev() {
         for_each_batch(std::slice::from_ref(group), &fields, |_, batch| {
             let [routing_key, ids, key @ ..] = &batch.fields[..] else { return Ok(()) };
-            let plain = |types: &[ArrayRef]| by_key.of_rows(types, batch.rows);
+            let plain = |types: &[ArrayRef]| by_key.for_rows(types, batch.rows);
             let mut seen = seen.lock();
             let is_full = seen.rows >= SAMPLE_ROWS;
             if !is_full || seen.routing_keys.len() < UNITS_MIN {
@@ -128,7 +128,7 @@ fn sample([by_key, by_bucket]: [&Unit; 2], key: &[LogField], groups: &[RowGroup]
             if is_full {
                 return Ok(());
             }
-            for (request, bucket) in plain(ids)?.into_iter().zip(by_bucket.of_rows(ids, batch.rows)?) {
+            for (request, bucket) in plain(ids)?.into_iter().zip(by_bucket.for_rows(ids, batch.rows)?) {
                 if bucket.is_some() {
                     seen.requests.extend(request);
                 }

@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     fn blocks(text: &str) -> CsvBlocks {
-        let dialect = CsvDialect::of("id,text\n1,a\n2,b\n", &[], &CsvForm::default()).unwrap();
+        let dialect = CsvDialect::new("id,text\n1,a\n2,b\n", &[], &CsvForm::default()).unwrap();
         CsvBlocks::new(Box::new(Cursor::new(text.to_owned())), &dialect)
     }
 

@@ -26,7 +26,7 @@ pub(super) struct MarkEvidence {
 
 impl MarkEvidence {
     /// `values` must not include missing values.
-    pub(super) fn of(values: &[&str]) -> Self {
+    pub(super) fn new(values: &[&str]) -> Self {
         let first = &values[..values.len().min(VALUES_MAX)];
         let numbers = first.iter().filter(|value| any_number(value).is_some()).count();
         let mut evidence = Self { is_numeric: numbers * 2 > first.len(), ..Self::default() };
@@ -116,11 +116,11 @@ mod tests {
             (&["4,5", "12"], &[], b',', Some(Comma)),
             (&["1.234"], &["192.168.100.200", "2026.12.23", "a.b"], b';', None),
         ] {
-            let evidence = [MarkEvidence::of(column), MarkEvidence::of(others)];
+            let evidence = [MarkEvidence::new(column), MarkEvidence::new(others)];
             let format = evidence[0].format(None, &file_marks(&evidence), Some(delimiter));
             assert_eq!(format.mark(), expected, "{column:?} beside {others:?}");
         }
-        let is_ambiguous = |value| MarkEvidence::of(&[value]).ambiguous.is_some();
+        let is_ambiguous = |value| MarkEvidence::new(&[value]).ambiguous.is_some();
         assert!(is_ambiguous("12.500") && !is_ambiguous("0.125") && !is_ambiguous("950"));
     }
 }

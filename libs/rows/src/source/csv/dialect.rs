@@ -47,7 +47,7 @@ pub(in crate::source) struct CsvColumn {
 impl CsvDialect {
     /// Recognises the dialect from complete lines: `lines` from the beginning of the file, `further` from all
     /// over it.
-    pub(in crate::source) fn of(lines: &str, further: &[String], form: &CsvForm) -> Result<Self, String> {
+    pub(in crate::source) fn new(lines: &str, further: &[String], form: &CsvForm) -> Result<Self, String> {
         let layout = layout(lines, form)?;
         let read = |lines| records(lines, layout.delimiter, layout.style);
         let mut all: Vec<Record> = read(lines).collect();
@@ -64,7 +64,7 @@ impl CsvDialect {
         let sample = |place: usize| (values_at(&rows, place), values_at(&further, place));
         let samples: Vec<(Vec<&str>, Vec<&str>)> = (0..names.len()).map(sample).collect();
         let evidence =
-            samples.iter().map(|(first, further)| MarkEvidence::of(&[&first[..], &further[..]].concat()));
+            samples.iter().map(|(first, further)| MarkEvidence::new(&[&first[..], &further[..]].concat()));
         let evidence: Vec<MarkEvidence> = evidence.collect();
         let marks = decimal_mark::file_marks(&evidence);
         let delimiter = Some(layout.delimiter).filter(|delimiter| layout.width > 1 || *delimiter == b',');
@@ -126,12 +126,12 @@ fn layout(lines: &str, said: &CsvForm) -> Result<CsvLayout, String> {
     let has_quotes = said.quotes.unwrap_or(true);
     let style = Style { has_quotes, has_backslashes: has_quotes && are_escaped(lines)?, ..Style::PLAIN };
     let delimiter = said.delimiter.or_else(|| has_quoted_names_between_spaces(lines).then_some(b' '));
-    let layout = CsvLayout::of(lines, delimiter, style).ok_or(NO_ROWS)?;
+    let layout = CsvLayout::new(lines, delimiter, style).ok_or(NO_ROWS)?;
     let is_doubtful = said.quotes.is_none() && !style.has_backslashes;
     if is_doubtful && lone_quotes::are_in(lines, layout.delimiter) {
         // If quotes are part of the texts, all rows have the same width once quotes are read as plain
         // characters.
-        let plain = CsvLayout::of(lines, delimiter, Style { has_quotes: false, ..style });
+        let plain = CsvLayout::new(lines, delimiter, Style { has_quotes: false, ..style });
         return Ok(plain.filter(CsvLayout::is_even).unwrap_or(layout));
     }
     Ok(layout)
@@ -157,9 +157,9 @@ fn column(
     let reading =
         if format.mark().is_none() { NumberFormat::Assumed(Some(DecimalMark::Point)) } else { format };
     let plain: Vec<_> = values.iter().map(|value| reading.for_parsing(value)).collect();
-    let mut kind = ColumnType::of(plain.iter().map(|value| &**value));
+    let mut kind = ColumnType::new(plain.iter().map(|value| &**value));
     for cell in further {
-        kind = match (kind, ColumnType::of(std::iter::once(&*reading.for_parsing(cell)))) {
+        kind = match (kind, ColumnType::new(std::iter::once(&*reading.for_parsing(cell)))) {
             (ColumnType::Integer, ColumnType::Number) => ColumnType::Number,
             (ColumnType::Integer, ColumnType::Text) if is_name_in_digits(cell) => ColumnType::Text,
             _ => kind,
@@ -217,12 +217,12 @@ pub(super) fn is_total<'a>(mut record: impl Iterator<Item = &'a str>) -> bool {
 mod tests {
     use super::*;
 
-    fn of(lines: &str) -> CsvDialect {
-        CsvDialect::of(lines, &[], &CsvForm::default()).unwrap()
+    fn dialect_of(lines: &str) -> CsvDialect {
+        CsvDialect::new(lines, &[], &CsvForm::default()).unwrap()
     }
 
     fn told(lines: &str) -> (char, Vec<String>, Vec<ColumnType>) {
-        let dialect = of(lines);
+        let dialect = dialect_of(lines);
         let (names, kinds) = dialect.columns.into_iter().map(|column| (column.name, column.kind)).unzip();
         (dialect.delimiter.into(), names, kinds)
     }
@@ -273,13 +273,13 @@ mod tests {
             (",a\n0,5\n1,7\n", &["column_1", "a"]),
         ] {
             assert_eq!(
-                (told(lines).1, of(lines).records_before_rows),
+                (told(lines).1, dialect_of(lines).records_before_rows),
                 (names.iter().map(ToString::to_string).collect(), 1),
                 "{lines}"
             );
         }
         assert_eq!(told("a,b\n1,5,6\n2,7,8\n").2[0], ColumnType::Text);
-        let refused = CsvDialect::of("a,b\n0.5,5,6\n0.5,7,8\n", &[], &CsvForm::default()).unwrap_err();
+        let refused = CsvDialect::new("a,b\n0.5,5,6\n0.5,7,8\n", &[], &CsvForm::default()).unwrap_err();
         assert!(refused.starts_with("its header has 2 names and its rows have 3 values"), "{refused}");
     }
 
@@ -305,7 +305,7 @@ mod tests {
     #[test]
     fn fractions_further_on_are_noticed_and_nothing_else() {
         let kinds = |further: &str| {
-            let told = CsvDialect::of("id,fee\n1,2\n", &[further.to_owned()], &CsvForm::default()).unwrap();
+            let told = CsvDialect::new("id,fee\n1,2\n", &[further.to_owned()], &CsvForm::default()).unwrap();
             told.columns.into_iter().map(|column| column.kind).collect::<Vec<_>>()
         };
         assert_eq!(kinds("2,2.5\nx,3\n"), [ColumnType::Integer, ColumnType::Number]);
@@ -314,7 +314,7 @@ mod tests {
 
     #[test]
     fn a_column_may_hold_numbers_though_not_all_its_values_are() {
-        let traits = |values: &str| of(&format!("id,x\n{values}")).columns[1].traits.clone();
+        let traits = |values: &str| dialect_of(&format!("id,x\n{values}")).columns[1].traits.clone();
         for (values, odd) in [
             ("1,5\n2,?\n3,6\n", Some("?")),
             ("1,5\n2,#DIV/0!\n", Some("#DIV/0!")),
@@ -330,7 +330,7 @@ mod tests {
 
     #[test]
     fn numbers_that_can_be_read_in_two_ways_are_named() {
-        let unclear = |lines: &str| of(lines).columns[1].traits.unclear_value.clone();
+        let unclear = |lines: &str| dialect_of(lines).columns[1].traits.unclear_value.clone();
         assert_eq!(unclear("town;people\nA;12.500\nB;950\n").as_deref(), Some("12.500"));
         assert_eq!(unclear("town;people;rate\nA;12.500;0,5\n"), None);
         assert_eq!(unclear("town,people\nA,12.500\nB,950\n"), None);
@@ -339,20 +339,20 @@ mod tests {
     #[test]
     fn rows_without_names_get_some() {
         assert_eq!(told("1,2.5\n3,4\n").1, ["column_1", "column_2"]);
-        assert_eq!(of("1,2.5\n3,4\n").records_before_rows, 0);
+        assert_eq!(dialect_of("1,2.5\n3,4\n").records_before_rows, 0);
         assert_eq!(told("0,1,2\n5,6,7\n").1, ["0", "1", "2"]);
         assert_eq!(told(",a,a\n0,1,2\n").1, ["column_1", "a", "a_2"]);
-        let unclear = CsvDialect::of("A,5,7\nB,6,8\n", &[], &CsvForm::default()).unwrap_err();
+        let unclear = CsvDialect::new("A,5,7\nB,6,8\n", &[], &CsvForm::default()).unwrap_err();
         assert!(unclear.contains("'A', '5', '7'; --csv names=yes or --csv names=no says"), "{unclear}");
         let said = CsvForm { names: Some(false), ..CsvForm::default() };
-        assert_eq!(CsvDialect::of("A,5,7\nB,6,8\n", &[], &said).unwrap().records_before_rows, 0);
+        assert_eq!(CsvDialect::new("A,5,7\nB,6,8\n", &[], &said).unwrap().records_before_rows, 0);
     }
 
     #[test]
     fn quotes_are_part_of_texts_where_they_hold_nothing_together() {
         let lines = "id\ttext\tx\n1\t\"Great film\t5\n2\tbad\t1\n4\t\"Nice\" one\t4\n";
-        assert!(!of(lines).style.has_quotes);
-        assert!(of("id,text\n1,\"a, b\"\n").style.has_quotes);
-        assert!(of("id,text\n1,\"say \\\"hi\\\" now\"\n").style.has_backslashes);
+        assert!(!dialect_of(lines).style.has_quotes);
+        assert!(dialect_of("id,text\n1,\"a, b\"\n").style.has_quotes);
+        assert!(dialect_of("id,text\n1,\"say \\\"hi\\\" now\"\n").style.has_backslashes);
     }
 }

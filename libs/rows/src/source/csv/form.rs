@@ -27,7 +27,7 @@ pub struct CsvForm {
 
 impl CsvForm {
     /// Reads pairs such as `delimiter` and `;`, from `--csv delimiter=';'` or from `csv:` in a job.
-    pub fn of<'a>(said: impl IntoIterator<Item = (&'a str, &'a str)>) -> Result<Self, String> {
+    pub fn new<'a>(said: impl IntoIterator<Item = (&'a str, &'a str)>) -> Result<Self, String> {
         let mut form = Self::default();
         for (key, value) in said {
             match key {
@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn each_word_is_taken_or_refused_with_those_that_are() {
-        let form = CsvForm::of([("delimiter", "tab"), ("decimal", ","), ("names", "no"), ("missing", "-9")]);
+        let form = CsvForm::new([("delimiter", "tab"), ("decimal", ","), ("names", "no"), ("missing", "-9")]);
         let expected = CsvForm {
             delimiter: Some(b'\t'),
             decimal: Some(DecimalMark::Comma),
@@ -98,7 +98,7 @@ mod tests {
                 "CSV files have no 'header'; there are delimiter, decimal, names, quotes, encoding, missing and sheet",
             ),
         ] {
-            assert_eq!(CsvForm::of([(key, value)]), Err(reason.to_owned()));
+            assert_eq!(CsvForm::new([(key, value)]), Err(reason.to_owned()));
         }
     }
 }

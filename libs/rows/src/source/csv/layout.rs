@@ -45,7 +45,7 @@ enum Fit {
 
 impl CsvLayout {
     /// `None` if the text has no values.
-    pub(super) fn of(lines: &str, stated: Option<u8>, style: Style) -> Option<Self> {
+    pub(super) fn new(lines: &str, stated: Option<u8>, style: Style) -> Option<Self> {
         let candidates: &[u8] = stated.as_ref().map_or(&DELIMITERS, std::slice::from_ref);
         let layouts =
             candidates.iter().filter_map(|delimiter| layout(lines, *delimiter, style, stated.is_some()));

@@ -174,7 +174,7 @@ mod tests {
         rows_max: usize,
         is_last: bool,
     ) -> (Vec<Vec<i64>>, Vec<u64>) {
-        let dialect = CsvDialect::of(text, &[], &CsvForm::default()).unwrap();
+        let dialect = CsvDialect::new(text, &[], &CsvForm::default()).unwrap();
         let block = Block { text: text.into(), line: 1, is_first: true, is_last };
         let mut reader = CsvReader::new(block, &dialect, wanted);
         let mut lines = Vec::new();

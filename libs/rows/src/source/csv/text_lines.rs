@@ -13,7 +13,7 @@ const LINES_LOOKED_AT: usize = 200;
 
 impl CsvDialect {
     /// Returns the dialect of such a file, if `--csv delimiter=none` asks for it or a `.txt` file has sentences.
-    pub(in crate::source) fn of_text_lines(lines: &str, name: &str, form: &CsvForm) -> Option<Self> {
+    pub(in crate::source) fn from_text_lines(lines: &str, name: &str, form: &CsvForm) -> Option<Self> {
         let is_txt = name.trim_end_matches(".gz").trim_end_matches(".zst").ends_with(".txt");
         let is_recognised =
             is_txt && form.delimiter.is_none() && form.names.is_none() && are_sentences(lines);

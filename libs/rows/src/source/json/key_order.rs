@@ -12,7 +12,7 @@ pub(in crate::source) struct OrderedColumn {
 }
 
 /// `rows` yields the field names of each object, in their order.
-pub(in crate::source) fn of<'a, Names: Iterator<Item = &'a str>>(
+pub(in crate::source) fn from_rows<'a, Names: Iterator<Item = &'a str>>(
     rows: impl Iterator<Item = Names>,
 ) -> Vec<OrderedColumn> {
     let mut names = IndexSet::new();
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     fn told(rows: &[&str]) -> String {
-        let order = of(rows.iter().map(|row| row.split(' ')));
+        let order = from_rows(rows.iter().map(|row| row.split(' ')));
         order.iter().map(|one| format!("{}{} ", if one.is_open { "?" } else { "" }, one.name)).collect()
     }
 

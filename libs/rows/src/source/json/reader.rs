@@ -38,7 +38,7 @@ pub(in crate::source) fn columns(lines: &[u8]) -> Result<Vec<TextColumn>, String
         let reason = wrong.map_or_else(String::new, |error| format!(": {error}"));
         return Err(format!("it begins like JSON, but nothing in it is an object{reason}"));
     }
-    let order = key_order::of(objects.iter().map(|object| object.keys().map(String::as_str)));
+    let order = key_order::from_rows(objects.iter().map(|object| object.keys().map(String::as_str)));
     let mut values: HashMap<String, Vec<Value>> = HashMap::new();
     for (name, value) in objects.into_iter().flatten() {
         values.entry(name).or_default().push(value);

@@ -271,7 +271,7 @@ mod tests {
                 field.name().as_str(),
                 field.data_type().clone(),
                 field.is_nullable(),
-                Traits::of(field).absent_in,
+                Traits::new(field).absent_in,
             )
         });
         let expected = [

@@ -338,7 +338,7 @@ mod tests {
         assert_eq!(read(folder.path(), &["plan"]).await.1, ["", "a"]);
         let files = [first.clone(), second].map(|path| InputFile::local(path).unwrap());
         let found = inspect(&files).await.unwrap().schema;
-        let absent = found.fields().iter().filter_map(|field| crate::column::Traits::of(field).absent_in);
+        let absent = found.fields().iter().filter_map(|field| crate::column::Traits::new(field).absent_in);
         assert_eq!(absent.collect::<Vec<_>>(), vec![first.display().to_string(); 2]);
     }
 

@@ -47,7 +47,7 @@ pub(in crate::source) struct TextColumns {
 
 impl TextColumn {
     /// Reads the column from the schema of a plan.
-    fn of(field: &FieldRef) -> Self {
+    fn new(field: &FieldRef) -> Self {
         let (kind, nested) = match field.data_type() {
             DataType::Boolean => (ColumnType::Boolean, None),
             DataType::Int64 => (ColumnType::Integer, None),
@@ -55,7 +55,7 @@ impl TextColumn {
             DataType::Utf8 => (ColumnType::Text, None),
             nested => (ColumnType::Text, Some(nested.clone())),
         };
-        Self { name: field.name().clone(), kind, nested, has_values: true, traits: Traits::of(field) }
+        Self { name: field.name().clone(), kind, nested, has_values: true, traits: Traits::new(field) }
     }
 
     fn join(&mut self, other: Self) {
@@ -132,7 +132,7 @@ impl TextColumns {
         Arc::new(Schema::new_with_metadata(fields, metadata.collect()))
     }
 
-    pub(in crate::source) fn of(schema: &SchemaRef) -> Self {
+    pub(in crate::source) fn new(schema: &SchemaRef) -> Self {
         let mark = match schema.metadata().get(MARK).map(String::as_str) {
             Some(COMMA) => Some(DecimalMark::Comma),
             Some(POINT) => Some(DecimalMark::Point),
@@ -141,7 +141,7 @@ impl TextColumns {
         let has_texts = schema.metadata().contains_key(HAS_TEXTS);
         let has_all_keys = schema.metadata().contains_key(HAS_ALL_KEYS);
         let has_workbook = schema.metadata().contains_key(HAS_WORKBOOK);
-        let columns = schema.fields().iter().map(TextColumn::of).collect();
+        let columns = schema.fields().iter().map(TextColumn::new).collect();
         Self { columns, marks: mark.into_iter().collect(), has_all_keys, has_texts, has_workbook }
     }
 }

@@ -51,7 +51,7 @@ pub(in crate::source) fn guessed(sample: &[u8]) -> Option<&'static Encoding> {
         return (bytes >= SCRIPT_BYTES).then_some(guess);
     }
     let western = read_as(WINDOWS_1252, sample);
-    let letters = Letters::of(&western, &read_as(WINDOWS_1250, sample));
+    let letters = Letters::new(&western, &read_as(WINDOWS_1250, sample));
     if is_western(&western) {
         let reads_the_same = letters.differing == 0 && [WINDOWS_1250, ISO_8859_2].contains(&guess);
         let is_certain = !letters.are_central && (guess == WINDOWS_1252 || reads_the_same);
@@ -117,7 +117,7 @@ struct Letters {
 }
 
 impl Letters {
-    fn of(western: &[char], central: &[char]) -> Self {
+    fn new(western: &[char], central: &[char]) -> Self {
         let mut count = 0;
         let mut differing = 0;
         let mut in_alphabet = [0; CENTRAL_ALPHABETS.len()];

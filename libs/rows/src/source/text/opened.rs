@@ -44,10 +44,10 @@ impl OpenedText {
         form: &CsvForm,
         bytes_read: &Arc<AtomicU64>,
     ) -> io::Result<Self> {
-        Self::of(Box::new(Counted { source: file.open()?, bytes_read: Arc::clone(bytes_read) }), form)
+        Self::new(Box::new(Counted { source: file.open()?, bytes_read: Arc::clone(bytes_read) }), form)
     }
 
-    pub(in crate::source) fn of(source: ByteSource, form: &CsvForm) -> io::Result<Self> {
+    pub(in crate::source) fn new(source: ByteSource, form: &CsvForm) -> io::Result<Self> {
         let (head, source) = peek(decompressed(source)?, MARK_BYTES)?;
         let is_workbook = workbook::is_workbook(&head);
         let (source, note) = match source {
@@ -198,7 +198,7 @@ mod tests {
 
     fn read(bytes: Vec<u8>) -> String {
         let mut text = String::new();
-        OpenedText::of(Box::new(Cursor::new(bytes)), &CsvForm::default())
+        OpenedText::new(Box::new(Cursor::new(bytes)), &CsvForm::default())
             .unwrap()
             .read()
             .read_to_string(&mut text)

@@ -430,10 +430,10 @@ impl Case {
     /// Returns the values of each column as a model gets them. A bad row is an error.
     async fn read(&self, bytes: Vec<u8>, state: &SessionState) -> Result<Vec<Vec<String>>, RowsError> {
         let options = TextOptions::default();
-        let recognised =
-            format::of(Box::new(Cursor::new(bytes)), &options.form).map_err(RowsError::Refused)?;
+        let recognised = format::recognise_source(Box::new(Cursor::new(bytes)), &options.form)
+            .map_err(RowsError::Refused)?;
         assert_eq!(recognised.format, InputFormat::Csv);
-        let text = OpenedText::of(recognised.source, &options.form)?;
+        let text = OpenedText::new(recognised.source, &options.form)?;
         let schema = infer_schema(&text, TextFormat::Csv, "file", &options, &mut Vec::new())?;
         let found: Vec<&str> = schema.fields().iter().map(|field| field.name().as_str()).collect();
         if found.len() != self.width() || found[self.width() - self.names.len()..] != self.names {

@@ -197,7 +197,7 @@ impl TextTable {
         };
         let origins = RowOrigins { files: Arc::new(names), are_lines: true };
         let TextColumns { columns: found, marks, has_all_keys, has_texts, has_workbook } =
-            TextColumns::of(columns);
+            TextColumns::new(columns);
         let cells = if has_workbook { Cells::OfWorkbook } else { Cells::OfText };
         let all = || columns.fields().iter().enumerate();
         let mut sources: Vec<(FieldRef, ColumnSource)> =
@@ -308,12 +308,12 @@ fn dialect(
         );
         RowsError::file(name, reason)
     })?;
-    if let Some(dialect) = CsvDialect::of_text_lines(lines, name, form) {
+    if let Some(dialect) = CsvDialect::from_text_lines(lines, name, form) {
         return Ok(dialect);
     }
     // The cause may be the sheet or the encoding that was chosen.
     let note = text.note.as_ref().map(|note| format!(" ({note})")).unwrap_or_default();
-    CsvDialect::of(lines, further, form).map_err(|reason| {
+    CsvDialect::new(lines, further, form).map_err(|reason| {
         RowsError::file(
             name,
             Reason::quoting("its rows and columns cannot be told apart", format!("{reason}{note}")),
@@ -343,7 +343,7 @@ impl TableProvider for TextTable {
         for place in &picked {
             let field = self.schema.field(*place);
             let source = self.inner.sources[*place];
-            let unclear_value = Traits::of(field).unclear_value;
+            let unclear_value = Traits::new(field).unclear_value;
             if let (ColumnSource::Typed(_), Some(value)) = (source, unclear_value)
                 && field.data_type().is_numeric()
             {

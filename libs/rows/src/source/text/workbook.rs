@@ -80,7 +80,7 @@ pub(in crate::source) fn as_csv(source: ByteSource, wanted: Option<&str>) -> io:
         return Err(invalid(format!("it has no sheet '{wanted}' with rows; its sheets with rows are {all}")));
     };
     let sheet = others.remove(chosen);
-    let extent = Extent::of(&mut book, &sheet)?.ok_or_else(no_rows)?;
+    let extent = Extent::new(&mut book, &sheet)?.ok_or_else(no_rows)?;
     let csv = written(&mut book, &sheet, extent)?;
     Ok(Workbook { csv: Box::new(csv), sheet, others })
 }
@@ -149,7 +149,7 @@ struct Extent {
 }
 
 impl Extent {
-    fn of(book: &mut Book, sheet: &str) -> io::Result<Option<Self>> {
+    fn new(book: &mut Book, sheet: &str) -> io::Result<Option<Self>> {
         let mut found: Option<Self> = None;
         visit(book, sheet, |row, column, _| {
             let cell = Self { first_row: row, last_row: row, first_column: column, last_column: column };

@@ -47,7 +47,7 @@ pub(super) fn split(value: &[u8]) -> Option<(SchemaId, &[u8])> {
 }
 
 /// The bytes before a value with this schema.
-pub(super) fn of(id: u32) -> Vec<u8> {
+pub(super) fn header(id: u32) -> Vec<u8> {
     [&[0][..], &id.to_be_bytes()].concat()
 }
 

@@ -104,7 +104,7 @@ impl OutputSchemas {
             (0..*lists).fold(values[*index].take(), |value, _| Value::Array(vec![value]))
         };
         let values: Vec<Value> = schema.sources.iter().map(wrapped).collect();
-        Ok([frame::of(schema.id), (schema.encoder)(row, &values).map_err(unfit)?].concat())
+        Ok([frame::header(schema.id), (schema.encoder)(row, &values).map_err(unfit)?].concat())
     }
 
     /// Returns the schema for these output fields. Only new fields cause a request to the registry.

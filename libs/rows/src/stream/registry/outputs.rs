@@ -35,7 +35,7 @@ pub struct OutputRanks(BTreeMap<String, usize>);
 
 impl OutputRanks {
     /// Reads the ranks from a signature.
-    pub fn of(inputs: &[ColumnSpec], outputs: &[ColumnSpec]) -> Self {
+    pub fn new(inputs: &[ColumnSpec], outputs: &[ColumnSpec]) -> Self {
         let is_first_variable = |spec: &ColumnSpec| spec.shape.first() == Some(&-1);
         let has_batch_axis = inputs.iter().any(is_first_variable);
         let rank = |output: &ColumnSpec| {

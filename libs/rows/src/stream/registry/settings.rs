@@ -116,7 +116,7 @@ pub(in crate::stream) fn check_name(name: &str) -> Result<(), String> {
 
 impl RegistrySettings {
     /// `None` if the properties name no registry.
-    pub(in crate::stream) fn of(properties: &BTreeMap<String, String>) -> Result<Option<Self>, RowsError> {
+    pub(in crate::stream) fn new(properties: &BTreeMap<String, String>) -> Result<Option<Self>, RowsError> {
         let Some(urls) = properties.get(URL) else { return Ok(None) };
         for name in properties.keys().filter(|name| is_of_registry(name)) {
             check_name(name).map_err(|why| refused(name, &why))?;
@@ -217,7 +217,7 @@ fn bearer<'a>(
             let secret = required(CLIENT_SECRET)?;
             Bearer::OAuth(TokenProvider::new(issuer, id, secret, get(SCOPE).map(String::as_str)))
         }
-        Some("SASL_OAUTHBEARER_INHERIT") => Bearer::OAuth(TokenProvider::of_brokers(properties)),
+        Some("SASL_OAUTHBEARER_INHERIT") => Bearer::OAuth(TokenProvider::from_brokers(properties)),
         Some(_) => {
             return Err(refused(TOKEN_FROM, "must be STATIC_TOKEN, OAUTHBEARER or SASL_OAUTHBEARER_INHERIT"));
         }
@@ -237,14 +237,14 @@ fn refused(name: &str, why: &str) -> RowsError {
 mod tests {
     use super::*;
 
-    fn of(lines: &[(&str, &str)]) -> Result<Option<RegistrySettings>, String> {
+    fn settings_of(lines: &[(&str, &str)]) -> Result<Option<RegistrySettings>, String> {
         let owned = lines.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-        RegistrySettings::of(&owned.collect()).map_err(|error| error.to_string())
+        RegistrySettings::new(&owned.collect()).map_err(|error| error.to_string())
     }
 
     #[test]
     fn settings_are_those_that_java_users_have() {
-        let given = of(&[
+        let given = settings_of(&[
             (URL, "https://one:8081,https://two/apis/ccompat/v7"),
             (LOGIN_FROM, "USER_INFO"),
             (LOGIN, "key:se:cret"),
@@ -258,11 +258,12 @@ mod tests {
         assert!(!given.registers);
         assert_eq!(given.subject_names.subject("scores", "shop.Score"), "scores-shop.Score");
 
-        let brief = of(&[(URL, "http://one"), ("schema.registry.basic.auth.user.info", "key:secret")]);
+        let brief =
+            settings_of(&[(URL, "http://one"), ("schema.registry.basic.auth.user.info", "key:secret")]);
         let brief = brief.unwrap().unwrap();
         assert_eq!((brief.login.is_some(), brief.registers), (true, true));
         assert_eq!(brief.subject_names.subject("scores", "shop.Score"), "scores-value");
-        assert!(of(&[(LOGIN, "key:secret")]).unwrap().is_none());
+        assert!(settings_of(&[(LOGIN, "key:secret")]).unwrap().is_none());
     }
 
     #[test]
@@ -286,7 +287,7 @@ mod tests {
                 "schema.registry.ssl.truststore.password is not known",
             ),
         ] {
-            let refused = of(&[(URL, "http://one"), (name, value)]).err().unwrap();
+            let refused = settings_of(&[(URL, "http://one"), (name, value)]).err().unwrap();
             assert!(refused.starts_with(expected), "{refused}");
         }
     }

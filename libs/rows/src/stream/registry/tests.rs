@@ -49,7 +49,7 @@ impl MemoryRegistry {
     /// Registers a schema, and returns a message with it.
     fn message(&self, subject: &str, kind: &str, schema: &impl ToString, value: &[u8]) -> Vec<u8> {
         let id = self.add(subject, json!({ "schema": schema.to_string(), "schemaType": kind }));
-        [frame::of(id).as_slice(), value].concat()
+        [frame::header(id).as_slice(), value].concat()
     }
 
     fn add(&self, subject: &str, request: Value) -> u32 {
@@ -190,7 +190,7 @@ fn variable(output: &str) -> Arc<OutputRanks> {
     let name = output.to_owned();
     let shape = vec![-1, -1];
     let spec = [ColumnSpec { name, shape, ..ColumnSpec::new("", Element::Fp32, &[]) }];
-    Arc::new(OutputRanks::of(&spec, &spec))
+    Arc::new(OutputRanks::new(&spec, &spec))
 }
 
 /// A stream to the topic `payment-scores`.
@@ -341,7 +341,7 @@ fn a_stream_of_the_last_release_continues_with_its_schemas_and_its_bytes() {
         let id = scene.registry.add(case["subject"].as_str().unwrap(), case["request"].clone());
         let bytes = |name: &str| STANDARD.decode(case[name].as_str().unwrap()).unwrap();
         let output = scene.outputs(&[("v1", &bytes("input"))]).remove(0);
-        assert_eq!(output, [frame::of(id), bytes("output")].concat(), "{case}");
+        assert_eq!(output, [frame::header(id), bytes("output")].concat(), "{case}");
     }
 }
 
@@ -398,7 +398,7 @@ fn the_records_of_an_avro_union_share_a_subject() {
     scene.registry.message("shop.Paid", "AVRO", &paid, b"");
     let references = json!([{ "name": "shop.Paid", "subject": "shop.Paid", "version": 1 }]);
     let union = json!({ "schema": json!(["shop.Paid", refunded]).to_string(), "references": references });
-    let id = frame::of(scene.registry.add("in", union));
+    let id = frame::header(scene.registry.add("in", union));
     let paid = [&id[..], b"\x00", &AMOUNT, b"\x02v"].concat();
     let refunded = [&id[..], b"\x02\x00\x02r", &AMOUNT].concat();
     let outputs = scene.outputs(&[("v1", &paid), ("v1", &refunded)]);
@@ -480,7 +480,7 @@ fn json_is_validated_and_valid_messages_get_valid_outputs() {
         scene.registry.message("id", "JSON", &json!({ "type": "string" }), b"");
         let references = json!([{ "name": "id.json", "subject": "id", "version": 1 }]);
         let request = json!({ "schema": schema.to_string(), "schemaType": "JSON", "references": references });
-        let id = frame::of(scene.registry.add("in", request));
+        let id = frame::header(scene.registry.add("in", request));
         let [valid, invalid] = [valid, invalid].map(|value| [&id, value.as_bytes()].concat());
         let results = scene.run(&[("v1", &valid), ("v1", &invalid)]).unwrap();
         assert!(scene.registry.read(results[0].as_ref().unwrap(), &[]).is_some(), "{schema}");
@@ -496,7 +496,7 @@ fn a_protobuf_field_that_is_not_set_has_its_default_or_is_null() {
     let registry = MemoryRegistry::default();
     let row =
         json!({ "payment_id": "", "amount": null, "at": null, "age": null, "features": [], "kind": "CARD" });
-    registry.assert_holds(&[&frame::of(4)[..], b"\0"].concat(), &row);
+    registry.assert_holds(&[&frame::header(4)[..], b"\0"].concat(), &row);
 
     let proto2 = "message Paid { optional double a = 1 [default = 2.5]; optional double b = 2; optional double c = 3 [default = 0]; }";
     let edition = r#"edition = "2023"; option features.field_presence = IMPLICIT; message Paid {

@@ -116,7 +116,7 @@ impl Analyzer {
     pub(super) fn for_each_term(&self, text: &str, scratch: &mut Scratch, mut take: impl FnMut(&[u8])) {
         self.replacements.apply(text, &mut scratch.replaced);
         scratch.units.clear();
-        let is_space = |character: char| self.classes.of(character) == SPACE;
+        let is_space = |character: char| self.classes.get(character) == SPACE;
         match &self.units {
             Units::Words { pattern, stop_words } if *self.lengths.end() == 1 => {
                 self.find_words(pattern, stop_words, scratch, |word, _| take(word));
@@ -170,7 +170,7 @@ impl Analyzer {
             classes.extend(replaced.iter().map(|byte| self.classes.of_ascii[usize::from(byte & 127)]));
         } else {
             for (offset, character) in as_text(replaced).char_indices() {
-                classes.push(self.classes.of(character));
+                classes.push(self.classes.get(character));
                 offsets.push(offset);
             }
             offsets.push(replaced.len());

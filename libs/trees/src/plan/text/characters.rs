@@ -41,7 +41,7 @@ impl Classes {
         Ok(Self { starts, classes, of_ascii })
     }
 
-    pub(super) fn of(&self, character: char) -> u8 {
+    pub(super) fn get(&self, character: char) -> u8 {
         let search = || self.classes[self.starts.partition_point(|start| *start <= character.into()) - 1];
         self.of_ascii.get(character as usize).copied().unwrap_or_else(search)
     }
@@ -103,7 +103,7 @@ impl Replacements {
         }
         let read = |(text, classes): (String, StoredClasses)| {
             let classes = Classes::read(&classes, data)?;
-            let is_bounded = text.len() <= REPLACEMENT_BYTES_MAX && classes.of(SIGMA) == CASED;
+            let is_bounded = text.len() <= REPLACEMENT_BYTES_MAX && classes.get(SIGMA) == CASED;
             if is_bounded { Ok((text, classes)) } else { Err(damaged()) }
         };
         let final_sigma = stored.final_sigma.map(read).transpose()?;
@@ -155,5 +155,5 @@ impl Replacements {
 }
 
 fn is_cased_next(cases: &Classes, characters: impl Iterator<Item = char>) -> bool {
-    characters.map(|character| cases.of(character)).find(|class| *class != CASE_IGNORABLE) == Some(CASED)
+    characters.map(|character| cases.get(character)).find(|class| *class != CASE_IGNORABLE) == Some(CASED)
 }

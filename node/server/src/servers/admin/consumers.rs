@@ -64,23 +64,23 @@ pub(super) fn find(
     old: &Version,
     others: &[&Version],
 ) -> Findings {
-    let consumers = Consumers::of(state, model.name.as_str());
+    let consumers = Consumers::from_state(state, model.name.as_str());
     let old_classes = running.inference.classes(model, old);
     let mut findings = Findings::default();
     for new in others.iter().filter(|new| new.ordinal != old.ordinal) {
         let classes = running.inference.classes(model, new);
-        findings.compare(Outputs::of(old, &old_classes), Outputs::of(new, &classes), &consumers);
+        findings.compare(Outputs::new(old, &old_classes), Outputs::new(new, &classes), &consumers);
     }
     findings
 }
 
 impl Consumers {
-    fn of(state: &State, model: &str) -> Self {
-        let quality = Quality::of_model(state, model);
+    fn from_state(state: &State, model: &str) -> Self {
+        let quality = Quality::from_model(state, model);
         let factors = declared::spec(state, Factors::NAME, model)
             .and_then(|it| serde_json::from_value::<Factors>(it).ok());
         let settings = [
-            ("rank.by", Ranking::of_model(state, model).and_then(|ranking| ranking.by)),
+            ("rank.by", Ranking::from_model(state, model).and_then(|ranking| ranking.by)),
             ("quality.score", quality.as_ref().and_then(Quality::score_name).map(str::to_owned)),
             ("explanations.output", factors.and_then(|factors| factors.output)),
         ];
@@ -101,7 +101,7 @@ impl Consumers {
 }
 
 impl<'a> Outputs<'a> {
-    fn of(version: &'a Version, classes: &'a [OutputClasses]) -> Self {
+    fn new(version: &'a Version, classes: &'a [OutputClasses]) -> Self {
         Self { label: version.label.as_str(), specs: &version.signature.outputs, classes }
     }
 

@@ -32,7 +32,7 @@ pub(super) fn warning(
     live: &Version,
     candidate: &Version,
 ) -> Option<String> {
-    let schema = RequestSchema::of(state, model, None);
+    let schema = RequestSchema::from_state(state, model, None);
     if live.ordinal == candidate.ordinal || schema.is_remote(candidate) {
         return None;
     }
@@ -66,7 +66,7 @@ pub(super) fn warning(
 
 /// Each difference is a phrase whose subject is the version.
 fn differences(state: &State, model: &Model, contract: &Contract, version: &Version) -> Vec<String> {
-    let schema = Arc::new(RequestSchema::of(state, model, Some(version.ordinal)));
+    let schema = Arc::new(RequestSchema::from_state(state, model, Some(version.ordinal)));
     let mut found =
         schema.adapter(version.ordinal).map(|adapter| adapted_inputs(adapter, version)).unwrap_or_default();
     let read = |body: &Value| json_rows::read(body.to_string().as_bytes(), &schema, Dialect::Predict);

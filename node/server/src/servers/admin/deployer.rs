@@ -282,7 +282,7 @@ fn pack(fetched: &Path, scratch: &Path, options: Option<&LiveOptions>) -> Result
     let kind =
         (!is_tar).then(|| ModelKind::running(&path, None, true)).transpose().map_err(StepError::permanent)?;
     let mut contents =
-        (!is_tar).then(|| Contents::of(&path, &[])).transpose().map_err(StepError::permanent)?;
+        (!is_tar).then(|| Contents::new(&path, &[])).transpose().map_err(StepError::permanent)?;
     let has_additions = written == Some(true);
     if let Some(contents) = contents.as_mut()
         && has_additions

@@ -85,7 +85,7 @@ fn reference(state: &State, request: &DriftRequest) -> Result<DriftReference, St
     let name = model.name.to_string();
     let label = version.label.to_string();
     let reference = match request.reference_json.as_str() {
-        "" => DriftReference::of_version(state, model, &version).map(|(_, stored)| stored).ok_or_else(|| {
+        "" => DriftReference::from_version(state, model, &version).map(|(_, stored)| stored).ok_or_else(|| {
             Status::not_found(format!(
                 "{name} {label} has no reference; `starling drift {name} --version {label} --reference FILE` stores one"
             ))

@@ -15,14 +15,14 @@ pub(super) fn cut(event: &mut Event, at: LogIndex, scope: Scope<'_>) -> bool {
     match event {
         Event::Cluster(_) | Event::Member(_) => true,
         Event::Resource(ResourceEvent::ResourcePut { key, document }) => {
-            scope.of_document(key, Some(document)).access >= Access::Document
+            scope.for_document(key, Some(document)).access >= Access::Document
         }
         Event::Resource(ResourceEvent::ResourceGoing { key } | ResourceEvent::ResourceDeleted { key }) => {
-            scope.of_resource(key, at).access >= Access::Document
+            scope.for_resource(key, at).access >= Access::Document
         }
         Event::Resource(ResourceEvent::ResourceStatusesSet { statuses }) => {
             statuses.retain_mut(|update| {
-                let view = scope.of_resource(&update.key, at);
+                let view = scope.for_resource(&update.key, at);
                 update.status = view.status(&update.status).into();
                 view.access >= Access::Document
             });
@@ -30,9 +30,9 @@ pub(super) fn cut(event: &mut Event, at: LogIndex, scope: Scope<'_>) -> bool {
         }
         Event::Resource(ResourceEvent::ResourceDetailsSet { details }) => {
             details.retain_mut(|update| {
-                let view = scope.of_resource(&update.key, at);
+                let view = scope.for_resource(&update.key, at);
                 let text = view.detail(&update.about, &update.text);
-                let stays = text.is_some() && view.of_detail(&update.about) >= Access::Document;
+                let stays = text.is_some() && view.for_detail(&update.about) >= Access::Document;
                 update.text = text.map(Arc::from).unwrap_or_default();
                 stays
             });
@@ -89,7 +89,7 @@ mod tests {
             let is_left = cut(
                 &mut seen,
                 LogIndex::new(9),
-                Scope { state: &State::default(), models: &ModelPatterns::of(vec!["eta*".to_owned()]) },
+                Scope { state: &State::default(), models: &ModelPatterns::new(vec!["eta*".to_owned()]) },
             );
             assert_eq!(is_left.then_some(seen), expected, "{event:?}");
             let mut whole = event.clone();

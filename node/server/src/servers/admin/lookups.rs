@@ -92,7 +92,7 @@ pub(super) async fn check_put(
                 require_lookups(&inputs, &state)?;
             }
             let Some(model) = state.models.get(name) else { return Ok(()) };
-            if let Some(why) = inputs.unfit_default(&RequestSchema::of(&state, model, None)) {
+            if let Some(why) = inputs.unfit_default(&RequestSchema::from_state(&state, model, None)) {
                 return Err(Status::invalid_argument(why));
             }
             require_unsent(running, &state, key, &inputs, timeout).await

@@ -134,11 +134,11 @@ pub(super) async fn check_rollout(
     if state.cluster.feature_level < NEW_INPUTS_SINCE {
         return Ok(());
     }
-    let Some(plan) = Plan::of(state, command) else {
+    let Some(plan) = Plan::from_command(state, command) else {
         return Ok(());
     };
     let name = plan.name;
-    let schema = RequestSchema::of(state, plan.model, None);
+    let schema = RequestSchema::from_state(state, plan.model, None);
     let changes = plan.versions.iter().map(|version| CallerChanges::between(&schema, plan.stable, version));
     let changes: Vec<CallerChanges<'_>> = changes.collect();
     plan.check_names(&changes).map_err(|problem| {
@@ -169,13 +169,13 @@ struct Plan<'a> {
 
 impl<'a> Plan<'a> {
     /// `None` if the command begins nothing, as when a manifest is applied again.
-    fn of(state: &'a State, command: &'a Command) -> Option<Self> {
+    fn from_command(state: &'a State, command: &'a Command) -> Option<Self> {
         match command {
             Command::Rollout(RolloutCommand::Start { name, spec, again }) => {
                 let known = state.rollouts.get(name.as_str());
                 known
                     .is_none_or(|known| *again && known.is_over())
-                    .then(|| Self::of_start(state, name, spec))?
+                    .then(|| Self::from_start(state, name, spec))?
             }
             Command::Rollout(RolloutCommand::SetArms { name, arms }) => {
                 let known = state.rollouts.get(name.as_str())?;
@@ -196,7 +196,11 @@ impl<'a> Plan<'a> {
         }
     }
 
-    fn of_start(state: &'a State, name: &'a RolloutName, spec: &'a RolloutSpec<VersionRef>) -> Option<Self> {
+    fn from_start(
+        state: &'a State,
+        name: &'a RolloutName,
+        spec: &'a RolloutSpec<VersionRef>,
+    ) -> Option<Self> {
         let model = &**state.models.get(spec.model.as_str())?;
         let named = spec.candidate().into_iter().chain(spec.arms().iter().map(|arm| &arm.version));
         let versions = named.filter_map(|named| model.version(named)).map(|version| &**version).collect();

@@ -319,7 +319,7 @@ mod tests {
         };
         assert_eq!(per_second(Some(&reports), &ModelPatterns::default()), Some(2.0));
         assert_eq!(per_second(None, &ModelPatterns::default()), None);
-        let others = ModelPatterns::of(vec!["fraud".to_owned()]);
+        let others = ModelPatterns::new(vec!["fraud".to_owned()]);
         assert_eq!(per_second(Some(&reports), &others), Some(0.0));
     }
 }

@@ -91,7 +91,7 @@ pub(super) async fn push(
     } else {
         Vec::new()
     };
-    let ranking = Ranking::of_model(&state, announced.model.as_str());
+    let ranking = Ranking::from_model(&state, announced.model.as_str());
     let by_label =
         ranking.map_or(Ok(None), |ranking| ranking.check_version(&signature, &classes)).map_err(|why| {
             Status::invalid_argument(format!(

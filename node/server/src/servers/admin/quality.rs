@@ -88,7 +88,7 @@ pub(super) async fn measure_for_test(
         .iter()
         .map(|model| (model.id, model.name.to_string()))
         .filter(|(_, name)| models.have(name) && condition.covers_model(name))
-        .filter(|(_, name)| Quality::of_model(state, name).is_some())
+        .filter(|(_, name)| Quality::from_model(state, name).is_some())
         .collect();
     for (id, name) in covered {
         results.push(for_alerts((id, window), measure_window(node, name, window).await, &signals));

@@ -57,8 +57,12 @@ pub(super) async fn call(node: &Node, request: CallRemoteRequest) -> Result<Call
 pub(super) fn check_stream(state: &State, document: &str) -> Result<(), Status> {
     let Some(job) = document::spec::<Job>(document).filter(Job::is_stream) else { return Ok(()) };
     let Some(model) = state.models.get(job.model.as_str()) else { return Ok(()) };
-    let main =
-        || model.versions.get(&RequestSchema::of(state, model, None).ordinal).map(|it| it.label.to_string());
+    let main = || {
+        model
+            .versions
+            .get(&RequestSchema::from_state(state, model, None).ordinal)
+            .map(|it| it.label.to_string())
+    };
     match job
         .version
         .clone()
@@ -83,6 +87,6 @@ pub(super) fn access(node: &Node, model: &str, files: &Path) -> Option<RemoteAcc
 
 /// Whether `files` are those of a remote version whose service must get nothing but requests.
 pub(super) fn has_side_effects(node: &Node, model: &str, files: &Path) -> bool {
-    let link = || RemoteLink::of_version(&node.onnx.clone().for_model(Some(model)), files);
+    let link = || RemoteLink::from_version(&node.onnx.clone().for_model(Some(model)), files);
     files.join(REMOTE_FILE).is_file() && link().and_then(|link| link.check_repeatable()).is_err()
 }

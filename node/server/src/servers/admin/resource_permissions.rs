@@ -130,7 +130,7 @@ mod tests {
     use crate::servers::code_permission::CodeForbidden;
 
     fn caller(role: Role, models: &[&str]) -> Caller {
-        let models = ModelPatterns::of(models.iter().map(|model| (*model).to_owned()).collect());
+        let models = ModelPatterns::new(models.iter().map(|model| (*model).to_owned()).collect());
         Caller { principal: Principal::local(), models, role, code: Ok(()), timeout: Duration::ZERO }
     }
 
@@ -190,7 +190,7 @@ mod tests {
 
     #[test]
     fn a_token_for_some_models_silences_only_what_is_about_them() {
-        let models = ModelPatterns::of(vec!["digits-*".to_owned(), "m*".to_owned()]);
+        let models = ModelPatterns::new(vec!["digits-*".to_owned(), "m*".to_owned()]);
         for (only, expected) in [
             (Some("digits-new"), true),
             (Some("digits-*"), true),

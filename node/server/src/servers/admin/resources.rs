@@ -81,7 +81,7 @@ impl AdminService {
             let key = key(&kind, &name)?;
             let applied = lists::state(node.running()?, stale, timeout).await?;
             let found = find(&applied.state, &key)?;
-            let view = Scope { state: &applied.state, models: &models }.of_resource(&key, found.uid);
+            let view = Scope { state: &applied.state, models: &models }.for_resource(&key, found.uid);
             if view.access == Access::Nothing {
                 return Err(propose_status(&Rejection::UnknownResource(key).into()));
             }
@@ -294,7 +294,7 @@ async fn add_current_values(
 ) {
     let reports = running.inference.reports().cached(timeout).await.unwrap_or_default();
     let live = overview::live(running);
-    let current = |mut context: EvaluationContext<'_>| CurrentValues::of(alert, &mut context);
+    let current = |mut context: EvaluationContext<'_>| CurrentValues::new(alert, &mut context);
     let Some(current) = overview::with_context(running, state, &live, &reports, models, current) else {
         return;
     };
@@ -361,11 +361,11 @@ fn one_page(
     };
     let mut resources: Vec<Resource> = Vec::new();
     let mut bytes: usize = 0;
-    for declared in state.resources.of_kind(kind) {
+    for declared in state.resources.for_kind(kind) {
         if declared.key.name.as_str() <= request.after.as_str() {
             continue;
         }
-        let view = Scope { state, models }.of_resource(&declared.key, declared.uid);
+        let view = Scope { state, models }.for_resource(&declared.key, declared.uid);
         if view.access == Access::Nothing {
             continue;
         }
@@ -512,8 +512,8 @@ fn changes(
             return None;
         }
         let view = match happened {
-            "put" => scope.of_document(key, Some(json)),
-            _ => scope.of_resource(key, record.log_index),
+            "put" => scope.for_document(key, Some(json)),
+            _ => scope.for_resource(key, record.log_index),
         };
         let json = match happened {
             _ if view.access == Access::Nothing => return None,

@@ -62,7 +62,7 @@ fn changes_for<'a>(state: &State, model: &'a Model, ordinal: Ordinal) -> Option<
     if ordinal >= live.ordinal || route.weight_of(ordinal) > 0 || target.signature == live.signature {
         return None;
     }
-    let changes = CallerChanges::between(&RequestSchema::of(state, model, None), live, target);
+    let changes = CallerChanges::between(&RequestSchema::from_state(state, model, None), live, target);
     (!changes.is_empty()).then_some(changes)
 }
 

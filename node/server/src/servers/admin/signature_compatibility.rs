@@ -68,7 +68,7 @@ pub(super) async fn check(
             let known = state.models.get(model.as_str()).zip(state.routes.get(model.as_str()));
             let Some((model, route)) = known else { return Ok(String::new()) };
             let Some(live) = live(model, route) else { return Ok(String::new()) };
-            let schema = RequestSchema::of(&state, model, None);
+            let schema = RequestSchema::from_state(&state, model, None);
             let mut changes = Vec::new();
             let mut notice = String::new();
             for (index, shadow) in shadows.iter().enumerate() {
@@ -112,7 +112,7 @@ async fn require_ready_callers(
     if require_alike(versions, FeatureLevel::default()).is_ok() && !versions.iter().any(is_reordered) {
         return Ok(());
     }
-    let schema = RequestSchema::of(state, model, None);
+    let schema = RequestSchema::from_state(state, model, None);
     let changes = versions.iter().map(|version| (*version, CallerChanges::between(&schema, live, version)));
     let changes: Vec<_> = changes.filter(|(_, changes)| !changes.is_empty()).collect();
     if changes.is_empty() {

@@ -58,7 +58,11 @@ impl<B> CallBody<B> {
             body,
             takes_stream,
             // Administrative messages have limits of their own.
-            messages: Messages::of_up_to(if is_counted { node.settings.max_request_bytes } else { u64::MAX }),
+            messages: Messages::with_limit(if is_counted {
+                node.settings.max_request_bytes
+            } else {
+                u64::MAX
+            }),
             long,
             held_back: None,
             kept_bytes: 0,
@@ -154,7 +158,7 @@ struct Messages {
 }
 
 impl Messages {
-    fn of_up_to(max_bytes: u64) -> Self {
+    fn with_limit(max_bytes: u64) -> Self {
         Self { max_bytes, ..Self::default() }
     }
 
@@ -220,7 +224,7 @@ mod tests {
         CallBody {
             body: StreamBody::new(futures::stream::iter(frames).chain(futures::stream::pending())),
             takes_stream,
-            messages: Messages::of_up_to(100),
+            messages: Messages::with_limit(100),
             long: None,
             held_back: None,
             kept_bytes: 0,

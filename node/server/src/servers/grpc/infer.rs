@@ -58,7 +58,7 @@ pub(in crate::servers) async fn answer(
     };
     let limit_bytes = usize::try_from(node.settings.max_request_bytes)
         .map_or(MESSAGE_BYTES_MAX, |limit| limit.min(MESSAGE_BYTES_MAX));
-    let answer = match read_message(request.body_mut(), limit_bytes, ReadLimits::of(node, inference)).await {
+    let answer = match read_message(request.body_mut(), limit_bytes, ReadLimits::new(node, inference)).await {
         Ok(message) => predict(inference, message, request.headers(), caller).await,
         Err(NoMessage::NotTaken(not_taken)) => return Err(not_taken),
         Err(NoMessage::GivenUp(given_up)) => Err(given_up.into()),

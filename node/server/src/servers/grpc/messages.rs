@@ -49,7 +49,7 @@ impl MessagesService {
                 requests.len()
             )));
         }
-        let caller = Arc::new(StreamCaller::new(&self.node, metadata, &extensions)?.of_messages());
+        let caller = Arc::new(StreamCaller::new(&self.node, metadata, &extensions)?.for_messages());
         let answer = move |request| {
             let read = ReadRequest::begin();
             let caller = Arc::clone(&caller);
@@ -58,7 +58,7 @@ impl MessagesService {
                 caller.answer(request).await
             }
         };
-        let answers = Outcomes::of(requests, STREAM_CONCURRENCY, answer).map(in_one_message);
+        let answers = Outcomes::new(requests, STREAM_CONCURRENCY, answer).map(in_one_message);
         let answers: AnswerStream = Box::pin(answers);
         Ok(Response::new(answers))
     }
@@ -75,7 +75,7 @@ impl MessagesService {
                 "each input needs raw contents with one row for each key, and a call may have at most {CALL_REQUESTS_MAX} keys"
             ))
         })?;
-        let caller = StreamCaller::new(&self.node, metadata, &extensions)?.of_messages();
+        let caller = StreamCaller::new(&self.node, metadata, &extensions)?.for_messages();
         // There is room for all responses, so that the task ends whether or not the client reads.
         let (sender, mut ready) = mpsc::channel(keys.len() + 1);
         let running = AbortOnDropHandle::new(tokio::spawn(async move {

@@ -20,7 +20,11 @@ pub(super) struct Outcomes<T> {
 
 impl<T: Send + 'static> Outcomes<T> {
     /// Runs `answer` for each request, for up to `at_once` of them at the same time.
-    pub(super) fn of<R, A>(requests: Vec<R>, at_once: usize, answer: impl Fn(R) -> A + Send + 'static) -> Self
+    pub(super) fn new<R, A>(
+        requests: Vec<R>,
+        at_once: usize,
+        answer: impl Fn(R) -> A + Send + 'static,
+    ) -> Self
     where
         R: Send + 'static,
         A: Future<Output = T> + Send + 'static,
@@ -79,9 +83,9 @@ mod tests {
             }
             number
         };
-        let told: Vec<_> = Outcomes::of((0..100).collect(), 8, answer).map(Result::unwrap).collect().await;
+        let told: Vec<_> = Outcomes::new((0..100).collect(), 8, answer).map(Result::unwrap).collect().await;
         assert_eq!(told.concat(), (0..100).collect::<Vec<_>>());
-        assert!(Outcomes::of(Vec::new(), 8, answer).next().await.is_none());
+        assert!(Outcomes::new(Vec::new(), 8, answer).next().await.is_none());
     }
 
     #[tokio::test]
@@ -94,7 +98,7 @@ mod tests {
                 ended.send(number).unwrap();
             }
         };
-        let outcomes = Outcomes::of((0..100).collect(), 8, answer);
+        let outcomes = Outcomes::new((0..100).collect(), 8, answer);
         for _ in 0..100 {
             tokio::time::timeout(LIMIT, all_ended.recv()).await.expect("it must end").unwrap();
         }
@@ -115,7 +119,7 @@ mod tests {
                 std::future::pending::<()>().await;
             }
         };
-        let outcomes = Outcomes::of(vec![1, 2], 8, answer);
+        let outcomes = Outcomes::new(vec![1, 2], 8, answer);
         yield_now().await;
         assert!(Arc::strong_count(&alive) > 1);
         drop(outcomes);
@@ -130,7 +134,7 @@ mod tests {
     #[tokio::test]
     async fn a_panic_is_an_error_and_not_the_end() {
         let answer = |number: usize| async move { assert!(number != 2, "as asked for") };
-        let told: Vec<_> = Outcomes::of(vec![1, 2, 3], 1, answer).collect().await;
+        let told: Vec<_> = Outcomes::new(vec![1, 2, 3], 1, answer).collect().await;
         assert_eq!(told.last().unwrap().as_ref().unwrap_err().code(), tonic::Code::Internal);
     }
 }

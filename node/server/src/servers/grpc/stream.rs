@@ -131,7 +131,7 @@ impl StreamCaller {
         })
     }
 
-    pub(super) fn of_messages(self) -> Self {
+    pub(super) fn for_messages(self) -> Self {
         Self { is_of_messages: true, ..self }
     }
 

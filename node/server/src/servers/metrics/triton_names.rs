@@ -11,7 +11,7 @@ type Series = (&'static str, &'static str, fn(&ModelStatistics) -> u64);
 
 const SERIES: [Series; 8] = [
     ("request_success", "Requests that were answered.", |counts| {
-        of(counts, |parts| parts.success.as_ref()).count
+        duration_of(counts, |parts| parts.success.as_ref()).count
     }),
     ("count", "Rows of batches that were answered.", |counts| counts.inference_count),
     ("exec_count", "Runs of the session.", |counts| counts.execution_count),
@@ -69,7 +69,7 @@ fn head(name: &str, help: &str, text: &mut String) {
     let _ = writeln!(text, "# HELP nv_inference_{name} {help}\n# TYPE nv_inference_{name} counter");
 }
 
-fn of(
+fn duration_of(
     counts: &ModelStatistics,
     part: impl Fn(&InferStatistics) -> Option<&StatisticDuration>,
 ) -> StatisticDuration {
@@ -77,7 +77,7 @@ fn of(
 }
 
 fn micros(counts: &ModelStatistics, part: impl Fn(&InferStatistics) -> Option<&StatisticDuration>) -> u64 {
-    of(counts, part).ns / 1_000
+    duration_of(counts, part).ns / 1_000
 }
 
 #[cfg(test)]

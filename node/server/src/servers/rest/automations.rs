@@ -45,7 +45,7 @@ pub(super) async fn start(
     let path = path.map(str::to_owned).collect();
     let call = WebhookCall::read(&headers, &body);
     let started = AdminService::new(node).start_by_webhook(&auth, name, call, cause, path).await;
-    Ok(match started.map_err(RestError::of_admin)? {
+    Ok(match started.map_err(RestError::from_admin)? {
         Ok(run) => json_response(StatusCode::ACCEPTED, &json!({ "run": run })),
         Err(reason) => json_response(StatusCode::OK, &json!({ "run": null, "reason": reason })),
     })

@@ -39,12 +39,12 @@ impl RestError {
     }
 
     /// The inference logs its own errors, with the name of their model.
-    pub(super) fn of_prediction(error: InferError) -> Self {
+    pub(super) fn from_prediction(error: InferError) -> Self {
         Self { is_logged: true, ..error.into() }
     }
 
     /// The refusal of an admin call.
-    pub(super) fn of_admin(status: Status) -> Self {
+    pub(super) fn from_admin(status: Status) -> Self {
         let http = match status.code() {
             Code::InvalidArgument => StatusCode::BAD_REQUEST,
             Code::NotFound => StatusCode::NOT_FOUND,

@@ -59,7 +59,7 @@ pub(super) async fn record(
         Some(other) => return Err(RestError::bad_request(format!("wait is '{other}', must be 'counted'"))),
     };
     limits::check_head(&headers, BODY_MAX)?;
-    let body = limits::read(body, BODY_MAX, ReadLimits::of(&node, &node.running()?.inference)).await?;
+    let body = limits::read(body, BODY_MAX, ReadLimits::new(&node, &node.running()?.inference)).await?;
     let sent = if has_lines(&headers) { Sent::Many(of_lines(&body)?) } else { of_document(&body)? };
     let timeout = node.settings.admin_timeout;
     match sent {

@@ -116,7 +116,7 @@ where
     let body = read_body(node, headers, body).await?;
     let inference = &node.running()?.inference;
     let json_bytes = json_bytes(headers)?;
-    let upload = json_bytes.is_none().then(|| Upload::of(headers, &body)).flatten();
+    let upload = json_bytes.is_none().then(|| Upload::new(headers, &body)).flatten();
     // Here an image has always been a file, whatever its first bytes are.
     let upload = upload.or_else(|| (json_bytes.is_none() && is_image(headers)).then_some(Upload::File));
     let DecodedBody { mut request, form } = match (json_bytes, upload) {
@@ -158,7 +158,7 @@ where
     let limit = request_limit(node);
     limits::check_head(headers, limit)?;
     let inference = &node.running()?.inference;
-    Ok(limits::read(body, limit, ReadLimits::of(node, inference)).await?)
+    Ok(limits::read(body, limit, ReadLimits::new(node, inference)).await?)
 }
 
 /// Asks a model, and writes its answer in the form that the client wants.
@@ -175,7 +175,7 @@ pub(super) async fn run_inference(
     let request_id = caller.request_id.as_str();
     let context = RequestContext { traced, request_id, as_sent: form.as_sent(), ..context };
     let Prediction { response: answer, reply, decided, list, mut account, copies } =
-        inference.predict(request, &context).await.map_err(RestError::of_prediction)?;
+        inference.predict(request, &context).await.map_err(RestError::from_prediction)?;
     RequestTimer::stop_clock(&mut account);
     if let Some(list) = list {
         form.keep_rows(&list);
@@ -192,7 +192,7 @@ pub(super) async fn run_inference(
             decided.iter().map(|(name, choice)| (*name, choice)),
             answer_headers,
         );
-        if let Some(format) = LoadFormat::of(headers) {
+        if let Some(format) = LoadFormat::new(headers) {
             format.write(inference.in_flight(), answer_headers);
         }
     };
@@ -266,7 +266,7 @@ fn takes_long<B: HttpBody>(request: &Request<B>, limit_bytes: u64) -> bool {
 
 /// Returns the model and version if this is a prediction that needs no router.
 fn plain_prediction<B>(request: &Request<B>) -> Option<ModelPath> {
-    if needs_no_router(request) { ModelPath::of_prediction(request.uri().path()) } else { None }
+    if needs_no_router(request) { ModelPath::from_prediction(request.uri().path()) } else { None }
 }
 
 fn needs_no_router<B>(request: &Request<B>) -> bool {

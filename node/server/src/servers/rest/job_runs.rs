@@ -57,7 +57,7 @@ pub(super) async fn start(
     let service = AdminService::new(node);
     let request = StartJobRunRequest { name: job.clone(), time, run_id };
     let started = Resources::start_job_run(&service, from(&auth, request)).await;
-    let started = started.map_err(RestError::of_admin)?.into_inner();
+    let started = started.map_err(RestError::from_admin)?.into_inner();
     let mut run = one(&service, &auth, job, &started.run).await?;
     if !started.warning.is_empty() {
         run["warning"] = json!(started.warning);
@@ -91,7 +91,7 @@ pub(super) async fn cancel(
     let service = AdminService::new(node);
     let request = CancelJobRunRequest { name: job.clone(), run };
     let cancelled = Resources::cancel_job_run(&service, from(&auth, request)).await;
-    let run = cancelled.map_err(RestError::of_admin)?.into_inner().run;
+    let run = cancelled.map_err(RestError::from_admin)?.into_inner().run;
     Ok(json_response(StatusCode::OK, &one(&service, &auth, job, &run).await?))
 }
 
@@ -103,7 +103,10 @@ fn from<T>(auth: &AuthContext, message: T) -> tonic::Request<T> {
 
 async fn read(service: &AdminService, auth: &AuthContext, name: String) -> Result<Resource, RestError> {
     let request = GetResourceRequest { kind: Job::NAME.to_owned(), name, stale: false };
-    Ok(Resources::get_resource(service, from(auth, request)).await.map_err(RestError::of_admin)?.into_inner())
+    Ok(Resources::get_resource(service, from(auth, request))
+        .await
+        .map_err(RestError::from_admin)?
+        .into_inner())
 }
 
 async fn one(service: &AdminService, auth: &AuthContext, job: String, run: &str) -> Result<Value, RestError> {

@@ -14,7 +14,7 @@ pub(super) enum LoadFormat {
 
 impl LoadFormat {
     /// Reads the format from the request headers. `None` if it is absent or unknown.
-    pub(super) fn of(headers: &HeaderMap) -> Option<Self> {
+    pub(super) fn new(headers: &HeaderMap) -> Option<Self> {
         match headers.get(FORMAT)?.as_bytes() {
             b"text" => Some(Self::Text),
             b"json" => Some(Self::Json),
@@ -42,14 +42,14 @@ mod tests {
 
     #[test]
     fn the_load_is_said_in_the_format_that_is_asked_for_and_only_then() {
-        assert_eq!(LoadFormat::of(&HeaderMap::new()), None);
+        assert_eq!(LoadFormat::new(&HeaderMap::new()), None);
         for (asked, expected) in [
             ("text", "TEXT named_metrics.requests_in_flight=3"),
             ("json", r#"JSON {"named_metrics":{"requests_in_flight":3}}"#),
         ] {
             let asked = HeaderMap::from_iter([(FORMAT, HeaderValue::from_static(asked))]);
             let mut said = HeaderMap::new();
-            LoadFormat::of(&asked).unwrap().write(3, &mut said);
+            LoadFormat::new(&asked).unwrap().write(3, &mut said);
             assert_eq!(said.get(METRICS).unwrap(), expected);
         }
     }

@@ -21,7 +21,7 @@ pub(in crate::servers) struct ModelPath {
 
 impl ModelPath {
     /// Reads the path of a prediction. `None` if it is another path, or if only the router can decode it.
-    pub(in crate::servers) fn of_prediction(path: &str) -> Option<Self> {
+    pub(in crate::servers) fn from_prediction(path: &str) -> Option<Self> {
         let named = path.strip_prefix("/v2/models/")?.strip_suffix("/infer")?;
         let Some((model, rest)) = named.split_once('/') else {
             return is_plain(named).then(|| Self { model: named.to_owned(), version: String::new() });
@@ -85,7 +85,7 @@ mod tests {
             ("/v2/models/infer/versions/infer/infer", "infer", "infer"),
             ("/v2/models/a+b~.c/versions/v1-x/infer", "a+b~.c", "v1-x"),
         ] {
-            let target = ModelPath::of_prediction(path).unwrap();
+            let target = ModelPath::from_prediction(path).unwrap();
             assert_eq!((target.model.as_str(), target.version.as_str()), (model, version), "{path}");
             assert_eq!(of_router(path).await, format!("{target:?}"), "{path}");
         }
@@ -107,7 +107,7 @@ mod tests {
             "/v3/models/m/infer",
             "",
         ] {
-            assert_eq!(ModelPath::of_prediction(path), None, "{path}");
+            assert_eq!(ModelPath::from_prediction(path), None, "{path}");
         }
     }
 }

@@ -63,7 +63,7 @@ pub struct Exporter {
 
 impl Exporter {
     /// Also returns the beginning of the way for lines of the log, and what is wrong with the variables.
-    pub fn of_environment() -> (Self, Option<LogExportLayer>, Vec<String>) {
+    pub fn from_environment() -> (Self, Option<LogExportLayer>, Vec<String>) {
         let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
         let (settings, wrong) =
             OtlpSettings::read(std::env::vars_os().map(|(name, value)| (text(name), text(value))));

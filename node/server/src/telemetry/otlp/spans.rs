@@ -32,7 +32,7 @@ pub(super) fn described(span: Span, clock: Clock) -> Message {
         attributes.push(text("starling.version", routed.version.version.label.to_string()));
         attributes.push(text("starling.decision", routed.decision.to_string()));
     }
-    let ending = Ending::of(&span.work, span.code);
+    let ending = Ending::new(&span.work, span.code);
     attributes.extend(ending.code);
     attributes.extend(ending.error.as_deref().map(|error| text("error.type", error)));
     let status = if ending.error.is_some() { StatusCode::Error } else { StatusCode::Unset };
@@ -91,7 +91,7 @@ struct Ending {
 }
 
 impl Ending {
-    fn of(work: &SpanWork, code: Option<i32>) -> Self {
+    fn new(work: &SpanWork, code: Option<i32>) -> Self {
         let Some(code) = code else { return Self::default() };
         match work {
             SpanWork::Queue | SpanWork::Run { .. } => Self::default(),

@@ -49,7 +49,7 @@ struct Question<'a> {
 }
 
 impl<'a> Question<'a> {
-    fn of(model: &'a Model, stored: &[Resource], view: &'a PageContext) -> Self {
+    fn new(model: &'a Model, stored: &[Resource], view: &'a PageContext) -> Self {
         let reference = |label: &'a str| {
             let name = DriftReference::name_of(&model.name, label);
             Some((label, stored.iter().find(|stored| stored.name == name)?.revision))
@@ -298,7 +298,7 @@ pub(crate) async fn page(visit: PageRequest, Path(name): Path<String>, headers: 
     let (model, stored, is_recorded) =
         tokio::join!(find(api, &name), api.all_resources(DriftReference::NAME), is_recorded(api, &name));
     let model = model?;
-    let question = Question::of(&model, &stored?, view);
+    let question = Question::new(&model, &stored?, view);
     // A link from another site reads nothing by itself.
     let found = if question.problem.is_none() && query::is_own(&headers) {
         let request = question.request();

@@ -15,7 +15,7 @@ pub(super) fn show(periods: &[DriftPeriod], every: Every, view: &PageContext) ->
     if compared < 2 {
         return html! {};
     }
-    let axis = TimeAxis::of(
+    let axis = TimeAxis::new(
         periods.iter().map(|period| (period.from_unix_us, period.until_unix_us)).collect(),
         every,
     );

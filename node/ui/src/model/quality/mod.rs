@@ -66,7 +66,7 @@ impl Range {
         }
     }
 
-    fn of(view: &PageContext) -> Result<Self, String> {
+    fn new(view: &PageContext) -> Result<Self, String> {
         let last = report::length(view, "last")?.unwrap_or(LAST_DEFAULT);
         Ok(Self { until: report::until(view)?, every: report::every(view, last)?, ..Self::usual(last, view) })
     }
@@ -221,7 +221,8 @@ fn results(found: &QualityPanel, every: Every, view: &PageContext) -> Markup {
     let measured = &found.measured;
     let range = Period { from_us: measured.from_unix_us, until_us: measured.until_unix_us };
     let periods = every.divide(range, &view.zone, POINTS_MAX).unwrap_or_default();
-    let axis = &TimeAxis::of(periods.iter().map(|period| (period.from_us, period.until_us)).collect(), every);
+    let axis =
+        &TimeAxis::new(periods.iter().map(|period| (period.from_us, period.until_us)).collect(), every);
     let versions = &measured.versions;
     let has =
         |name: &str| versions.iter().any(|group| group.metrics.iter().any(|metric| metric.name == name));
@@ -341,7 +342,7 @@ pub(crate) async fn page(visit: PageRequest, Path(name): Path<String>, headers: 
     if revision.is_none() && !is_recorded(api, &name).await {
         return Ok(layout::page(view, &title, false, &set_up(&name, view)));
     }
-    let range = Range::of(view);
+    let range = Range::new(view);
     let found = match &range {
         // A link from another site reads nothing by itself.
         Ok(range) if query::is_own(&headers) => {

@@ -179,7 +179,7 @@ mod tests {
             let ranked = rank(
                 &measured,
                 metric,
-                &TimeAxis::of(Vec::new(), starling_control::periods::Every::parse("day").unwrap()),
+                &TimeAxis::new(Vec::new(), starling_control::periods::Every::parse("day").unwrap()),
             );
             let found = ranked.iter().map(|one| (one.segment.segment_value.as_str(), one.is_clearly_worse));
             assert_eq!(found.collect::<Vec<_>>(), expected, "{metric}");

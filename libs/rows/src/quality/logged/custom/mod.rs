@@ -161,7 +161,7 @@ fn terms_of<'a>(
 impl CustomTerms {
     /// Evaluates a baseline, and a candidate that has the worst prediction in its `failed` rows. A formula may reward that
     /// prediction, so these rows count no better than the baseline's, or than the same error in the other direction.
-    pub(super) fn of_pair(
+    pub(super) fn from_pair(
         samples: &[LabelledSample; 2],
         failed: &[bool],
         evaluate: impl Fn(&LabelledSample) -> Self,
@@ -272,7 +272,7 @@ mod tests {
             let formulas = BTreeMap::from([(cost, Ok((Formula::parse(sql).unwrap(), 0)))]);
             let metrics = CustomMetrics { formulas, names: BTreeMap::new(), fields: Vec::new() };
             let [_, candidate] =
-                CustomTerms::of_pair(&samples, &failed, |sample| metrics.evaluate(sample, &[], &(0..2)));
+                CustomTerms::from_pair(&samples, &failed, |sample| metrics.evaluate(sample, &[], &(0..2)));
             let costs =
                 Vec::from_iter(candidate.0[&cost].as_ref().unwrap().iter().map(|term| term.numerator));
             assert_eq!(costs, [Some(4.0), Some(0.0)], "{sql}");

@@ -36,7 +36,7 @@ struct Features {
 
 impl Features {
     /// Reads the features from a compiled descriptor, or else from the parsed options of its source.
-    fn of(compiled: &[u8], features_number: u32, options: &[UninterpretedOption]) -> Self {
+    fn from_options(compiled: &[u8], features_number: u32, options: &[UninterpretedOption]) -> Self {
         let features = values_of(&values_of(compiled, number::OPTIONS).concat(), features_number).concat();
         // Both `IMPLICIT` and `DELIMITED` have the number 2.
         let compiled = |feature: u32| values_of(&features, feature).last().map(|value| *value == [2]);
@@ -84,7 +84,7 @@ pub(super) fn to_proto2(
     implicit: &mut HashSet<String>,
 ) -> Result<(), String> {
     let options = file.options.take().unwrap_or_default().uninterpreted_option;
-    let features = Features::of(compiled, number::FILE_FEATURES, &options);
+    let features = Features::from_options(compiled, number::FILE_FEATURES, &options);
     if features.is_delimited == Some(true) {
         return Err(
             "features.message_encoding = DELIMITED is supported on fields, not on a whole file".to_owned()
@@ -141,7 +141,7 @@ fn rewrite_messages(
 
 fn rewrite_field(field: &mut FieldDescriptorProto, compiled: &[u8]) -> Features {
     let options = field.options.take().unwrap_or_default().uninterpreted_option;
-    let features = Features::of(compiled, number::FIELD_FEATURES, &options);
+    let features = Features::from_options(compiled, number::FIELD_FEATURES, &options);
     if features.is_delimited == Some(true) {
         field.set_type(Type::Group);
     }

@@ -122,7 +122,7 @@ fn check_callers(
             advice_on_outputs(live, new)
         )));
     }
-    let changes = CallerChanges::between(&RequestSchema::of(state, model, None), live, new);
+    let changes = CallerChanges::between(&RequestSchema::from_state(state, model, None), live, new);
     if changes.sent.iter().any(|name| !named.contains(name)) {
         let advice = changes.advice_for_service("--new-inputs").unwrap_or_else(|| {
             format!("have the callers send them, and add `--new-inputs {}`", changes.sent.join(","))

@@ -24,7 +24,7 @@ pub(super) async fn history(
     models.check(rollout.spec.model.as_str())?;
     let seen = running.rollouts.gate_store();
     let copied = if request.stale { Ok(()) } else { seen.copy(rollout.started_at.get()).await };
-    let labels = VersionLabels::of(&state, rollout);
+    let labels = VersionLabels::from_state(&state, rollout);
     let series = |GateSeries { asked, version, points }: GateSeries| {
         let (gate, guardrail) = match &asked {
             GateRequirement::Gate(gate) => (Some(gate_to_wire(gate)), None),
@@ -32,7 +32,7 @@ pub(super) async fn history(
         };
         wire::GateSeries { gate, guardrail, version: labels.label(version), points }
     };
-    let gates = seen.of(rollout).into_iter().map(series).collect();
+    let gates = seen.get(rollout).into_iter().map(series).collect();
     let difference = |(arm, points)| wire::GateSeries {
         version: labels.label(arm),
         points,

@@ -67,7 +67,7 @@ pub(super) fn stream(
                 if !caller.models.have(&model) {
                     continue;
                 }
-                let labels = VersionLabels::of_model(&applied.state, &model);
+                let labels = VersionLabels::from_model(&applied.state, &model);
                 found.push(happening(&record, event, labels));
                 sent += 1;
             }

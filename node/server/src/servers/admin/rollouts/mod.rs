@@ -266,7 +266,7 @@ async fn list(
     let all = &applied.state.rollouts;
     let listed = match request.model.as_str() {
         "" => Vec::from_iter(all.recent()),
-        model => Vec::from_iter(all.of_model(model)),
+        model => Vec::from_iter(all.for_model(model)),
     };
     let has_older = request.model.is_empty() && all.iter().nth(listed.len()).is_some();
     let rollouts = listed.into_iter().filter(|rollout| models.have(rollout.spec.model.as_str()));

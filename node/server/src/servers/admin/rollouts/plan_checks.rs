@@ -81,7 +81,7 @@ pub(super) fn check_new(
     spec: &RolloutSpec<VersionRef>,
 ) -> Result<(), Status> {
     let model = spec.model.as_str();
-    let (Some(model), Some(quality)) = (state.models.get(model), Quality::of_model(state, model)) else {
+    let (Some(model), Some(quality)) = (state.models.get(model), Quality::from_model(state, model)) else {
         return Ok(());
     };
     let Ok(spec) = spec.resolved(|version| model.version(version).map(|known| known.ordinal).ok_or(()))

@@ -17,11 +17,11 @@ use starling_proto::admin as wire;
 pub(super) struct VersionLabels<'a>(Option<&'a Arc<Model>>);
 
 impl<'a> VersionLabels<'a> {
-    pub(super) fn of(state: &'a State, rollout: &Rollout) -> Self {
-        Self::of_model(state, rollout.spec.model.as_str())
+    pub(super) fn from_state(state: &'a State, rollout: &Rollout) -> Self {
+        Self::from_model(state, rollout.spec.model.as_str())
     }
 
-    pub(super) fn of_model(state: &'a State, model: &str) -> Self {
+    pub(super) fn from_model(state: &'a State, model: &str) -> Self {
         Self(state.models.get(model))
     }
 
@@ -53,7 +53,7 @@ impl<'a> VersionLabels<'a> {
 
 /// Converts what the log knows of a rollout.
 pub(super) fn rollout(state: &State, rollout: &Rollout) -> wire::Rollout {
-    let labels = VersionLabels::of(state, rollout);
+    let labels = VersionLabels::from_state(state, rollout);
     let owns = state.rollouts.owner_of(&rollout.spec.model).is_some_and(|owner| owner.name == rollout.name);
     let route = if owns { state.routes.get(rollout.spec.model.as_str()) } else { None };
     let (phase, why) = match &rollout.phase {
@@ -94,7 +94,7 @@ fn stages(labels: VersionLabels<'_>, rollout: &Rollout) -> Vec<wire::RolloutStag
 
 /// Converts a rollout with the leader's counts and conclusions.
 pub(super) fn report(state: &State, report: &RolloutReport) -> wire::Rollout {
-    let labels = VersionLabels::of(state, &report.rollout);
+    let labels = VersionLabels::from_state(state, &report.rollout);
     wire::Rollout {
         versions: report.versions.iter().map(version).collect(),
         gates: report.gates.iter().map(|one| gate(labels, one)).collect(),
@@ -105,7 +105,7 @@ pub(super) fn report(state: &State, report: &RolloutReport) -> wire::Rollout {
 }
 
 pub(super) fn dry_run(state: &State, dry_run: &DryRun) -> wire::DryRunRolloutResponse {
-    let labels = VersionLabels::of_model(state, dry_run.spec.model.as_str());
+    let labels = VersionLabels::from_model(state, dry_run.spec.model.as_str());
     let stages = dry_run.stages.iter();
     wire::DryRunRolloutResponse {
         spec: Some(spec_to_wire(&dry_run.spec, |ordinal| labels.label(*ordinal))),

@@ -21,7 +21,7 @@ pub(super) fn document(
     schema: &RequestSchema,
     sample: ModelSampleResponse,
 ) -> Value {
-    let example = Example::of_response(schema, sample);
+    let example = Example::from_response(schema, sample);
     let row = (example.size() <= EXAMPLE_VALUES_MAX).then(|| example.row()).flatten();
     let row = row.map(|row| Value::Object(row.into_iter().collect()));
     let is_small = example.size() <= REPEATED_VALUES_MAX;

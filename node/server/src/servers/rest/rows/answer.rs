@@ -91,7 +91,7 @@ impl ResponseFormat for RowsAnswer {
             outputs.enumerate().filter_map(|(at, (it, raw))| Some((at, marked_contents(it, raw)?))).collect();
         let shape = self.service_shape(answer);
         let mut fields = self.fields(answer, &marked, shape)?;
-        let mut notes = Notes::of(answer);
+        let mut notes = Notes::new(answer);
         let mut json = String::with_capacity(JSON_BYTES_USUAL);
         if let Some(layout) = shape.and_then(|shape| shape.layout.as_ref()) {
             if layout.is_bare {
@@ -347,7 +347,7 @@ struct Notes<'a> {
 }
 
 impl<'a> Notes<'a> {
-    fn of(answer: &'a ModelInferResponse) -> Self {
+    fn new(answer: &'a ModelInferResponse) -> Self {
         let mut notes = Self::default();
         for (name, choice) in
             choices(&answer.parameters).filter(|(name, _)| name.starts_with(PARAMETER_PREFIX))

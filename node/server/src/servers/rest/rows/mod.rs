@@ -82,7 +82,7 @@ where
     let min_epoch = starling_headers::min_epoch(&head.headers)?;
     let dialect = if verb == Verb::Invocations { Dialect::Mlflow } else { Dialect::Predict };
     let schema = inference.schema_for_prediction(&target.model, &target.version, min_epoch).await?;
-    let upload = if dialect == Dialect::Predict { Upload::of(&head.headers, &body) } else { None };
+    let upload = if dialect == Dialect::Predict { Upload::new(&head.headers, &body) } else { None };
     let read = match upload {
         Some(upload) => Box::pin(upload.read(body.clone(), &schema)).await?,
         None => if schema.has_service {
