@@ -75,7 +75,7 @@ pub struct PeerUnavailable {
 /// Each kind of traffic has its own connection, so that megabytes on one never delay a heartbeat on the
 /// other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum Lane {
+enum ConnectionKind {
     /// Raft's appends, votes and heartbeats.
     Raft,
     /// Snapshots, artifacts, forwarded predictions.
@@ -94,7 +94,7 @@ struct Inner {
     applied: watch::Receiver<AppliedState>,
     /// Addresses from Raft's own membership. A new node knows no others before it has applied an entry.
     raft_addresses: Mutex<HashMap<NodeId, String>>,
-    channels: Mutex<HashMap<(NodeId, Lane), Cached>>,
+    channels: Mutex<HashMap<(NodeId, ConnectionKind), Cached>>,
     contacts: Mutex<HashMap<NodeId, Instant>>,
     links: Mutex<Links>,
     health: watch::Sender<ClusterHealth>,
@@ -159,12 +159,12 @@ impl Peers {
 
     /// Returns a channel to a node. It connects in the background, and anew when the address changes.
     pub fn channel(&self, node_id: NodeId) -> Result<PeerChannel, PeerUnavailable> {
-        self.channel_on(node_id, Lane::Bulk)
+        self.channel_on(node_id, ConnectionKind::Bulk)
     }
 
     /// Returns the channel that carries only Raft's small messages.
     pub(crate) fn raft_channel(&self, node_id: NodeId) -> Result<PeerChannel, PeerUnavailable> {
-        self.channel_on(node_id, Lane::Raft)
+        self.channel_on(node_id, ConnectionKind::Raft)
     }
 
     /// The live nodes according to gossip, this node included.
@@ -252,7 +252,7 @@ impl Peers {
         self.inner.contacts.lock().get(&node_id).is_some_and(|at| at.elapsed() <= window)
     }
 
-    fn channel_on(&self, node_id: NodeId, lane: Lane) -> Result<PeerChannel, PeerUnavailable> {
+    fn channel_on(&self, node_id: NodeId, lane: ConnectionKind) -> Result<PeerChannel, PeerUnavailable> {
         let unavailable = |reason: String| PeerUnavailable { node_id, reason };
         let address = self
             .address(node_id)

@@ -11,9 +11,9 @@ use starling_timing::duration::{parse, parse_or_seconds};
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(try_from = "String")]
 #[schemars(with = "String")]
-pub struct Lasting(pub Duration);
+pub struct ManifestDuration(pub Duration);
 
-impl TryFrom<String> for Lasting {
+impl TryFrom<String> for ManifestDuration {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
@@ -21,7 +21,7 @@ impl TryFrom<String> for Lasting {
     }
 }
 
-impl fmt::Display for Lasting {
+impl fmt::Display for ManifestDuration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&from_millis(starling_timing::as_millis(self.0)))
     }

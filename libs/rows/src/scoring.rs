@@ -21,7 +21,7 @@ use crate::mapping::to_tensors::{self, InputValues};
 use crate::mapping::{InputColumns, Mapping, from_tensors};
 use crate::model::{ColumnSpec, RowModel, RunFailure, Tensor};
 use crate::quarantine::{BadRow, Quarantine};
-use crate::source::{PlacedBatch, RowStream, Source};
+use crate::source::{LocatedBatch, RowStream, Source};
 
 /// Largest size of the inputs for one run: many rows of numbers, or a few images.
 const RUN_BYTES_MAX: usize = 16 << 20;
@@ -107,7 +107,7 @@ type Answered = Result<Option<RecordBatch>, RowsError>;
 async fn answer_all(
     scorer: Arc<RowScorer>,
     threads: usize,
-    mut batches: mpsc::Receiver<Result<PlacedBatch, RowsError>>,
+    mut batches: mpsc::Receiver<Result<LocatedBatch, RowsError>>,
     answers: mpsc::Sender<Answered>,
 ) {
     let batches = futures::stream::poll_fn(move |context| batches.poll_recv(context));
@@ -150,7 +150,7 @@ impl RowScorer {
     }
 
     /// Scores a batch; `None` if none of its rows could be scored. Blocks the thread.
-    pub(crate) fn answer(&self, placed: &PlacedBatch) -> Result<Option<RecordBatch>, RowsError> {
+    pub(crate) fn answer(&self, placed: &LocatedBatch) -> Result<Option<RecordBatch>, RowsError> {
         // Indexes of the rows that are not rejected.
         let mut left: Vec<u32> = (0..placed.len() as u32).collect();
         let mut current = placed.fed()?;
@@ -342,7 +342,7 @@ impl RowScorer {
 
     fn reject(
         &self,
-        placed: &PlacedBatch,
+        placed: &LocatedBatch,
         row: usize,
         column: Option<String>,
         reason: String,

@@ -21,7 +21,7 @@ const SIGNIFICANCE_LEVEL: f64 = 0.05;
 const CATEGORIES_APART: f64 = 0.1;
 /// The Kolmogorov–Smirnov distance from which numbers have drifted. A normal distribution reaches it when it moves by
 /// an eighth of its standard deviation.
-const NUMBERS_APART: f64 = 0.05;
+const KS_DISTANCE_THRESHOLD: f64 = 0.05;
 /// The distance from which the mean vectors of embeddings have drifted.
 const MEANS_APART: f64 = 0.03;
 /// A column with at most this many distinct numbers is treated as words.
@@ -95,7 +95,7 @@ impl DriftMethod {
     fn found(self, score: f64, p_value: f64) -> Drift {
         let threshold = match self {
             Self::KolmogorovSmirnov | Self::ChiSquared => SIGNIFICANCE_LEVEL,
-            Self::KolmogorovSmirnovDistance => NUMBERS_APART,
+            Self::KolmogorovSmirnovDistance => KS_DISTANCE_THRESHOLD,
             Self::JensenShannon => CATEGORIES_APART,
             Self::MeanDistance => MEANS_APART,
             Self::OtherLength => 1.0,

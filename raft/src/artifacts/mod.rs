@@ -114,18 +114,18 @@ struct Inner {
     checks: Semaphore,
 }
 
-type TransferEnd = Option<Result<(), NotHere>>;
+type TransferEnd = Option<Result<(), ArtifactFetchError>>;
 
 /// Reason why a transfer has brought nothing.
 #[derive(Debug, Clone, thiserror::Error)]
-enum NotHere {
+enum ArtifactFetchError {
     #[error(transparent)]
     NoRoom(#[from] DiskFull),
     #[error("{0}")]
     Otherwise(String),
 }
 
-impl From<io::Error> for NotHere {
+impl From<io::Error> for ArtifactFetchError {
     fn from(error: io::Error) -> Self {
         Self::Otherwise(error.to_string())
     }
@@ -276,13 +276,13 @@ impl ArtifactStore {
             let mut transfer = self.transfer(artifact_peers, wanted, deadline);
             let end = match timeout_at(deadline, transfer.wait_for(Option::is_some)).await {
                 Ok(Ok(end)) => end.clone().unwrap_or(Ok(())),
-                Ok(Err(_)) => Err(NotHere::Otherwise("the transfer was given up".to_owned())),
+                Ok(Err(_)) => Err(ArtifactFetchError::Otherwise("the transfer was given up".to_owned())),
                 Err(_) => return Err(not_fetched(format!("not complete within {timeout:?}"))),
             };
             let reason = match end {
                 Ok(()) => continue,
-                Err(NotHere::NoRoom(full)) => return Err(full.into()),
-                Err(NotHere::Otherwise(reason)) => reason,
+                Err(ArtifactFetchError::NoRoom(full)) => return Err(full.into()),
+                Err(ArtifactFetchError::Otherwise(reason)) => reason,
             };
             if Instant::now() + RETRY_PAUSE >= deadline {
                 return Err(not_fetched(reason));
@@ -355,7 +355,9 @@ impl ArtifactStore {
                     store.free_space(wanted.size_bytes).await;
                     transfer::fetch(store.inner.shelf.clone(), artifact_peers, wanted, deadline).await
                 }
-                Err(_) => Err(NotHere::Otherwise("too many other transfers are under way".to_owned())),
+                Err(_) => {
+                    Err(ArtifactFetchError::Otherwise("too many other transfers are under way".to_owned()))
+                }
             };
             match &end {
                 Ok(()) => tracing::info!(%digest, "artefact fetched from peers"),

@@ -15,7 +15,7 @@ use starling_proto::peer::{FetchRequest, HoldsRequest};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::local_store::{LocalStore, PartialFile, ReadSpeed, sha256_of};
-use super::{ArtifactPeers, NotHere, blocking, check};
+use super::{ArtifactFetchError, ArtifactPeers, blocking, check};
 use crate::peers::PeerChannel;
 use starling_domain::{ArtifactDigest, NodeId};
 
@@ -42,18 +42,18 @@ pub(super) async fn fetch(
     artifact_peers: Arc<dyn ArtifactPeers>,
     wanted: FetchTarget,
     deadline: Instant,
-) -> Result<(), NotHere> {
+) -> Result<(), ArtifactFetchError> {
     let mut transfer = Transfer::begin(shelf, artifact_peers, wanted).await?;
     loop {
         match timeout_at(deadline, transfer.round()).await {
             Some(Ok(true)) => return Ok(transfer.put().await?),
             Some(Ok(false)) => {}
             Some(Err(error)) => return Err(error.into()),
-            None => return Err(NotHere::Otherwise(transfer.why_not())),
+            None => return Err(ArtifactFetchError::Otherwise(transfer.why_not())),
         }
         let next_round = Instant::now() + ROUND_PAUSE;
         if next_round >= deadline {
-            return Err(NotHere::Otherwise(transfer.why_not()));
+            return Err(ArtifactFetchError::Otherwise(transfer.why_not()));
         }
         sleep_until(next_round).await;
     }
@@ -105,7 +105,7 @@ impl Transfer {
         shelf: Arc<LocalStore>,
         artifact_peers: Arc<dyn ArtifactPeers>,
         wanted: FetchTarget,
-    ) -> Result<Self, NotHere> {
+    ) -> Result<Self, ArtifactFetchError> {
         let partial = shelf.partial();
         let size_bytes = wanted.size_bytes;
         let path = partial.path.clone();

@@ -12,7 +12,7 @@ use crate::artifacts::{ArtifactError, ArtifactStore};
 use crate::consensus::state_machine::SharedHistory;
 use crate::consensus::wire::{SnapshotMeta, log_id_from_wire};
 use crate::consensus::{AppliedState, Consensus};
-use crate::log::history::{GAPS_FILE, Gap, Gaps, HistoryPin};
+use crate::log::history::{GAPS_FILE, Gaps, HistoryGap, HistoryPin};
 use crate::log::history_transfer::blocking;
 use crate::log::snapshots::Snapshot;
 use starling_domain::{ArtifactDigest, LogIndex, State};
@@ -184,7 +184,7 @@ fn state_and_history(
         (history.segments(), history.gaps().within(&backed_up))
     };
     let lost = gaps.lost();
-    let mut missing = Vec::from_iter(gaps.open().iter().map(Gap::to_string));
+    let mut missing = Vec::from_iter(gaps.open().iter().map(HistoryGap::to_string));
     let mut segments = Vec::new();
     let mut files = Vec::new();
     for segment in listed.into_iter().filter(|segment| segment.first_index <= applied.index) {
@@ -198,7 +198,7 @@ fn state_and_history(
                 segments.push(segment);
             }
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                let gap = Gap::open(class, segment.first_index.get()..segment.last_index.get() + 1);
+                let gap = HistoryGap::open(class, segment.first_index.get()..segment.last_index.get() + 1);
                 missing.push(format!("{gap}: {} is damaged, so back up another node", path.display()));
                 gaps.insert(gap);
             }

@@ -43,7 +43,7 @@ impl EventReader {
     }
 
     /// Searches one file for wanted events at these indexes, the newest first. See
-    /// [`LaneView::read_back`](crate::log::history::LaneView::read_back).
+    /// [`ClassView::read_back`](crate::log::history::ClassView::read_back).
     pub async fn read_back(
         &self,
         class: EventClass,
@@ -78,13 +78,13 @@ impl EventReader {
         .await
     }
 
-    /// Works like [`LaneView::index_after`](crate::log::history::LaneView::index_after).
+    /// Works like [`ClassView::index_after`](crate::log::history::ClassView::index_after).
     pub fn index_after(&self, class: EventClass, time: WallTime) -> LogIndex {
         let view = self.history.lock().lane_view(class);
         view.index_after(time)
     }
 
-    /// Works like [`LaneView::index_before`](crate::log::history::LaneView::index_before).
+    /// Works like [`ClassView::index_before`](crate::log::history::ClassView::index_before).
     pub fn index_before(&self, class: EventClass, time: WallTime) -> LogIndex {
         let view = self.history.lock().lane_view(class);
         view.index_before(time)

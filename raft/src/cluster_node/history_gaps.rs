@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::Condition;
 use crate::consensus::Consensus;
 use crate::consensus::state_machine::SharedHistory;
-use crate::log::history::{Gap, Gaps, History, Listing};
+use crate::log::history::{Gaps, History, HistoryGap, Listing};
 use crate::log::history_transfer::{self, FetchError, blocking};
 use crate::log::received_list;
 use crate::log::snapshots::SnapshotDir;
@@ -74,7 +74,7 @@ impl GapFiller {
     }
 
     /// Asks one member after the other until one has some of the events. Returns whether one had.
-    async fn ask_members(&self, gap: &Gap, warns: bool) -> bool {
+    async fn ask_members(&self, gap: &HistoryGap, warns: bool) -> bool {
         let reachable = reachable_peers(&self.consensus);
         let this_gap = Gaps::from_iter([gap.clone()]);
         let mut lacked_by_all = this_gap.clone();
@@ -106,7 +106,7 @@ impl GapFiller {
         false
     }
 
-    async fn fill_from(&self, peer: NodeId, gap: &Gap) -> Result<Answer, FetchError> {
+    async fn fill_from(&self, peer: NodeId, gap: &HistoryGap) -> Result<Answer, FetchError> {
         let peers = &self.consensus.core().peers;
         let (listing, is_current) = match history_transfer::list(peers, peer, Some(gap)).await {
             Err(FetchError::OlderRelease) => {
@@ -129,7 +129,7 @@ impl GapFiller {
                 Err(FetchError::Gone(_)) if !is_current && gap.class == EventClass::Telemetry => {}
                 Err(error @ FetchError::Damaged(_)) => {
                     tracing::error!(%peer, %error, "a history segment cannot be fetched from this node");
-                    theirs.insert(Gap::open(gap.class, first..last + 1));
+                    theirs.insert(HistoryGap::open(gap.class, first..last + 1));
                 }
                 Err(error) => return Err(error),
             }
@@ -156,7 +156,7 @@ impl GapFiller {
 
 fn mark_lost(history: &mut History, lost: &Gaps) -> std::io::Result<()> {
     let still_open = history.gaps().open().shared_with(lost);
-    history.add_gaps(&still_open.iter().map(|gap| Gap { is_lost: true, ..gap.clone() }).collect())?;
+    history.add_gaps(&still_open.iter().map(|gap| HistoryGap { is_lost: true, ..gap.clone() }).collect())?;
     if !still_open.is_empty() {
         tracing::error!("{still_open} are lost, because no member has them any more");
     }

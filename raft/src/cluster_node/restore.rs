@@ -23,7 +23,7 @@ use super::{ClusterNodeConfig, StartError, data_dir};
 use crate::artifacts::ArtifactStore;
 use crate::atomic_file;
 use crate::consensus::wire::{SnapshotMeta, StoredMembership, log_id_from_wire};
-use crate::log::history::{Gap, History, HistoryOptions, HistoryRecord, read_gaps};
+use crate::log::history::{History, HistoryGap, HistoryOptions, HistoryRecord, read_gaps};
 use crate::log::log_store::{self, LogStoreOptions};
 use crate::log::snapshots::{Snapshot, SnapshotDir};
 use crate::membership::identity::{IDENTITY_FILE, IdentityStore};
@@ -205,7 +205,7 @@ fn found_anew(
     let gaps = read_gaps(&unfinished)?;
     if !gaps.is_empty() {
         tracing::warn!("the backup lacks {gaps}; they are lost");
-        history.add_gaps(&gaps.iter().map(|gap| Gap { is_lost: true, ..gap.clone() }).collect())?;
+        history.add_gaps(&gaps.iter().map(|gap| HistoryGap { is_lost: true, ..gap.clone() }).collect())?;
     }
     let last = beyond_the_lost_entries(last, state.cluster.wall_time, now());
     let founded = refound(state, last, cluster_id, joining, now()).map_err(io::Error::other)?;

@@ -162,7 +162,7 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::log::history::{Gap, HistoryOptions, HistoryRecord};
+    use crate::log::history::{HistoryGap, HistoryOptions, HistoryRecord};
 
     /// Founds a cluster with a model whose route keeps changing. Also returns the state after each entry.
     fn past(dir: &Path) -> (Mutex<History>, Checkpoints, Vec<State>) {
@@ -238,9 +238,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (history, checkpoints, states) = past(dir.path());
         checkpoints.extend(&history, LogIndex::new(100)).unwrap();
-        let lost = Gaps::from_iter([Gap { class: EventClass::Audit, indexes: 1..51, is_lost: true }]);
+        let lost = Gaps::from_iter([HistoryGap { class: EventClass::Audit, indexes: 1..51, is_lost: true }]);
         history.lock().add_gaps(&lost).unwrap();
-        history.lock().add_gaps(&Gaps::from_iter([Gap::open(EventClass::Audit, 51..81)])).unwrap();
+        history.lock().add_gaps(&Gaps::from_iter([HistoryGap::open(EventClass::Audit, 51..81)])).unwrap();
         let at = |index| checkpoints.state_at(&history, LogIndex::new(index));
         assert_eq!(at(99).unwrap().unwrap().routes, states[99].routes);
         assert_eq!(at(3).unwrap().unwrap_err(), lost.within(&(0..4)));

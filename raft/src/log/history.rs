@@ -7,7 +7,7 @@
 //! applied, and so appended, again from the Raft log. Therefore [`History::seal`] or [`History::sync`] must
 //! have returned before a snapshot lets Raft purge the log.
 //!
-//! A node that installs a snapshot lacks the events before it, and notes that as a [`Gap`]. No segment spans
+//! A node that installs a snapshot lacks the events before it, and notes that as a [`HistoryGap`]. No segment spans
 //! missing events, and no read passes a gap silently.
 //!
 //! All functions are synchronous. After a failed write or sync the history accepts no more events: the
@@ -30,13 +30,13 @@ use std::sync::Arc;
 use serde::Serialize;
 use tokio::sync::watch;
 
-pub use self::gaps::{Gap, Gaps};
-use self::lane::SegmentLane;
+pub use self::gaps::{Gaps, HistoryGap};
+use self::lane::ClassSegments;
 pub use self::merge::Merge;
 use self::segment::{EventId, SealedSegment, SegmentName};
 pub use self::staged::StagedSegment;
 pub(crate) use self::view::with_new_views;
-pub use self::view::{HistoryError, HistoryPage, HistoryView, LaneView, OlderEvents};
+pub use self::view::{ClassView, HistoryError, HistoryPage, HistoryView, OlderEvents};
 use crate::atomic_file;
 use starling_domain::codec::envelope::EventEnvelope;
 use starling_domain::{
@@ -165,7 +165,7 @@ pub struct HistoryPin {
 pub struct History {
     dir: PathBuf,
     options: HistoryOptions,
-    lanes: BTreeMap<EventClass, SegmentLane>,
+    lanes: BTreeMap<EventClass, ClassSegments>,
     gaps: watch::Sender<Gaps>,
     /// Shared with each [`HistoryPin`].
     pins: Arc<()>,
@@ -183,7 +183,7 @@ impl History {
         merge::remove_leftovers(&dir)?;
         let mut lanes = BTreeMap::new();
         for class in CLASSES {
-            lanes.insert(class, SegmentLane::open(&dir, class)?);
+            lanes.insert(class, ClassSegments::open(&dir, class)?);
         }
         let gaps = watch::Sender::new(read_gaps(&dir)?);
         Ok(Self { dir, options, lanes, gaps, pins: Arc::default(), failed: false })
@@ -243,7 +243,7 @@ impl History {
     /// dropped the data that it could not write.
     pub fn sync(&mut self) -> io::Result<()> {
         self.refuse_if_failed()?;
-        self.attempt(|history| history.lanes.values_mut().try_for_each(SegmentLane::sync))
+        self.attempt(|history| history.lanes.values_mut().try_for_each(ClassSegments::sync))
     }
 
     /// Closes the open segments for good; the next event opens new ones. Afterwards all appended events are
@@ -258,7 +258,7 @@ impl History {
 
     /// Index of the last event. Entries without events do not count.
     pub fn last_index(&self) -> Option<LogIndex> {
-        self.lanes.values().filter_map(SegmentLane::last).map(|id| id.index).max()
+        self.lanes.values().filter_map(ClassSegments::last).map(|id| id.index).max()
     }
 
     /// Sealed segments by class and first index.
@@ -272,7 +272,7 @@ impl History {
         if level >= RANGES_SINCE {
             return Vec::new();
         }
-        let unavailable = |gap: &Gap| SegmentInfo {
+        let unavailable = |gap: &HistoryGap| SegmentInfo {
             name: format!("gap-{}", gap.indexes.start),
             first_index: LogIndex::new(gap.indexes.start),
             last_index: LogIndex::new(gap.last_index()),
@@ -293,10 +293,10 @@ impl History {
     ) -> io::Result<Listing> {
         self.refuse_if_failed()?;
         indexes.end = indexes.end.min(applied.get() + 1);
-        let open = self.lanes.get(&class).and_then(SegmentLane::open_extent);
+        let open = self.lanes.get(&class).and_then(ClassSegments::open_extent);
         match open.filter(|open| !indexes.is_empty() && open.first.index.get() < indexes.end) {
             Some(open) if open.last.index > applied => indexes.end = open.first.index.get(),
-            Some(_) => self.change_lane(class, SegmentLane::seal)?,
+            Some(_) => self.change_lane(class, ClassSegments::seal)?,
             None => {}
         }
         let all = self.lanes.get(&class).map(|lane| lane.overlapping(&indexes)).unwrap_or_default();
@@ -410,7 +410,8 @@ impl History {
             removed.extend(lane.expire(&self.dir, retention, now)?);
         }
         // The events of an older gap would have expired too.
-        let expired = |sealed: &SealedSegment| Gap::open(sealed.name.class, 0..sealed.last.index.get() + 1);
+        let expired =
+            |sealed: &SealedSegment| HistoryGap::open(sealed.name.class, 0..sealed.last.index.get() + 1);
         self.close_gaps(&removed.iter().map(expired).collect())?;
         Ok(removed.iter().map(|sealed| sealed.info().name).collect())
     }
@@ -434,7 +435,7 @@ impl History {
     /// Notes durably that the entries at these indexes will not be applied here, because a snapshot replaces them.
     pub fn skip(&mut self, indexes: &Range<u64>) -> io::Result<()> {
         self.seal()?;
-        self.add_gaps(&CLASSES.into_iter().map(|class| Gap::open(class, indexes.clone())).collect())
+        self.add_gaps(&CLASSES.into_iter().map(|class| HistoryGap::open(class, indexes.clone())).collect())
     }
 
     /// Adds gaps, or changes whether they are lost.
@@ -459,17 +460,17 @@ impl History {
 
     /// Returns a view of the events written so far. It can be read without locking the history.
     pub fn view(&self) -> HistoryView {
-        HistoryView { lanes: self.lanes.values().map(SegmentLane::view).collect(), gaps: self.gaps() }
+        HistoryView { lanes: self.lanes.values().map(ClassSegments::view).collect(), gaps: self.gaps() }
     }
 
     pub fn view_of(&self, class: EventClass) -> HistoryView {
-        let LaneView { segments, gaps } = self.lane_view(class);
+        let ClassView { segments, gaps } = self.lane_view(class);
         HistoryView { lanes: vec![segments], gaps }
     }
 
-    pub fn lane_view(&self, class: EventClass) -> LaneView {
-        let segments = self.lanes.get(&class).map(SegmentLane::view).unwrap_or_default();
-        LaneView { segments, gaps: self.gaps().for_class(class) }
+    pub fn lane_view(&self, class: EventClass) -> ClassView {
+        let segments = self.lanes.get(&class).map(ClassSegments::view).unwrap_or_default();
+        ClassView { segments, gaps: self.gaps().for_class(class) }
     }
 
     /// Returns the events of the page that [`HistoryView::read`] finds from `from` on.
@@ -480,7 +481,7 @@ impl History {
     fn change_lane(
         &mut self,
         class: EventClass,
-        change: impl FnOnce(&mut SegmentLane, &Path) -> io::Result<()>,
+        change: impl FnOnce(&mut ClassSegments, &Path) -> io::Result<()>,
     ) -> io::Result<()> {
         self.attempt(|history| {
             history.lanes.get_mut(&class).map_or(Ok(()), |lane| change(lane, &history.dir))

@@ -16,7 +16,7 @@ use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
 use tonic::{Code, Status};
 
-use super::history::{Gap, Listing, SegmentInfo, StagedSegment};
+use super::history::{HistoryGap, Listing, SegmentInfo, StagedSegment};
 use crate::artifacts::{DiskFull, check_space};
 use crate::consensus::network;
 use crate::consensus::state_machine::SharedHistory;
@@ -49,7 +49,11 @@ pub(crate) enum FetchError {
 }
 
 /// Asks a peer for its gaps, and for its segments with the wanted events.
-pub(crate) async fn list(peers: &Peers, peer: NodeId, wanted: Option<&Gap>) -> Result<Listing, FetchError> {
+pub(crate) async fn list(
+    peers: &Peers,
+    peer: NodeId,
+    wanted: Option<&HistoryGap>,
+) -> Result<Listing, FetchError> {
     let mut client = network::sized(RaftClient::new(peers.channel(peer)?));
     let request = ListHistoryRequest { range: wanted.map(gap_to_wire) };
     let answer = in_time(client.list_history(request)).await?.map_err(|status| match status.code() {
@@ -91,14 +95,14 @@ pub(crate) async fn serve_list(
     })
 }
 
-fn gap_to_wire(gap: &Gap) -> HistoryRange {
+fn gap_to_wire(gap: &HistoryGap) -> HistoryRange {
     let is_telemetry = gap.class == EventClass::Telemetry;
     HistoryRange { is_telemetry, start: gap.indexes.start, end: gap.indexes.end, is_lost: gap.is_lost }
 }
 
-fn gap_from_wire(HistoryRange { is_telemetry, start, end, is_lost }: HistoryRange) -> Gap {
+fn gap_from_wire(HistoryRange { is_telemetry, start, end, is_lost }: HistoryRange) -> HistoryGap {
     let class = if is_telemetry { EventClass::Telemetry } else { EventClass::Audit };
-    Gap { class, indexes: start..end, is_lost }
+    HistoryGap { class, indexes: start..end, is_lost }
 }
 
 /// Copies a segment from a peer into the history, unless the disk is too full. Locks the history only to rename the

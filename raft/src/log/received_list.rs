@@ -4,7 +4,7 @@
 use std::io;
 use std::path::Path;
 
-use super::history::{Gap, Gaps, Listing, SegmentInfo};
+use super::history::{Gaps, HistoryGap, Listing, SegmentInfo};
 use super::snapshot_file::{read_snapshot, write_snapshot};
 use super::snapshots::{Snapshot, SnapshotDir};
 use starling_domain::{NodeId, State};
@@ -25,7 +25,7 @@ pub(crate) fn keep(snapshots: &SnapshotDir, sender: NodeId, received: &Path) -> 
 }
 
 /// Returns a peer's listing of the wanted events, if the kept list is from that peer. Blocks.
-pub(crate) fn listing(snapshots: &SnapshotDir, peer: NodeId, wanted: &Gap) -> Option<Listing> {
+pub(crate) fn listing(snapshots: &SnapshotDir, peer: NodeId, wanted: &HistoryGap) -> Option<Listing> {
     let kept = read_snapshot(&snapshots.path().join(FILE)).ok()?;
     let index = kept.meta_bytes.strip_prefix(&peer.get().to_be_bytes())?;
     let indexes = wanted.indexes.start..wanted.indexes.end.min(u64::from_be_bytes(*index.first_chunk()?) + 1);

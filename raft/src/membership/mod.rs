@@ -179,7 +179,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
         }
         let applied = self.consensus.applied();
         let view = self.look(&metrics, &applied);
-        self.let_begin_anew(&view).await;
+        self.allow_log_revert(&view).await;
         let change = plan(&view);
         self.monitor.allow_to_stop(may_stop(&view, change.as_ref()));
         let Some(change) = change else { return false };
@@ -198,7 +198,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
     }
 
     /// Lets older copies that have lost their vote receive the log from where theirs ends.
-    async fn let_begin_anew(&self, view: &MembershipView) {
+    async fn allow_log_revert(&self, view: &MembershipView) {
         for node in view.stale_nodes.iter().filter(|node| view.settled && !view.votes(**node)) {
             match self.raft.trigger().allow_next_revert(&node.get(), true).await {
                 Ok(Ok(())) => tracing::info!(%node, "has no vote now, and gets the entries that it has lost"),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 use starling_domain::{EventClass, FeatureLevel, LogIndex, WallTime};
 use starling_raft::log::history::{
-    Gap, Gaps, History, HistoryError, HistoryOptions, HistoryPage, RANGES_SINCE, SegmentLimits,
+    Gaps, History, HistoryError, HistoryGap, HistoryOptions, HistoryPage, RANGES_SINCE, SegmentLimits,
 };
 use tempfile::TempDir;
 
@@ -15,7 +15,7 @@ use crate::history::{all, file_names, open, record_of, records, with_segments};
 const END: LogIndex = LogIndex::new(u64::MAX);
 
 fn audit(indexes: std::ops::Range<u64>, is_lost: bool) -> Gaps {
-    Gaps::from_iter([Gap { class: EventClass::Audit, indexes, is_lost }])
+    Gaps::from_iter([HistoryGap { class: EventClass::Audit, indexes, is_lost }])
 }
 
 fn merge_all(history: &mut History) {

@@ -9,7 +9,7 @@ use starling_domain::rollouts::CustomMetricName;
 use starling_serving::traffic::windows::{LATENCY_WINDOW_MAX, WINDOWS};
 
 use super::readings::window_suffix;
-use crate::duration::Lasting;
+use crate::duration::ManifestDuration;
 use crate::resources::FieldError;
 use crate::signals::{Per, Signal, Unit, window_in_words};
 
@@ -45,7 +45,7 @@ pub struct When {
     only: Option<String>,
     /// The window over which requests are counted. The default is `1m`, and `7d` for model quality.
     #[serde(default)]
-    over: Option<Lasting>,
+    over: Option<ManifestDuration>,
     /// More than this.
     #[serde(default)]
     above: Option<Amount>,
@@ -63,7 +63,7 @@ pub struct When {
     min_requests: u64,
     /// How long the condition must be met without interruption.
     #[serde(default, rename = "for")]
-    held_for: Lasting,
+    held_for: ManifestDuration,
     /// When the alert resolves. By default, a minute after the condition is no longer met.
     #[serde(default)]
     clear: Clear,
@@ -95,7 +95,7 @@ struct Slo {
     objective: String,
     /// The period of the objective. The default is `30d`.
     #[serde(default)]
-    window: Option<Lasting>,
+    window: Option<ManifestDuration>,
     /// `fast` is meant for paging, `slow` for a ticket.
     #[serde(default)]
     burn: Burn,
@@ -124,7 +124,7 @@ struct Clear {
     below: Option<Amount>,
     /// How long that must last without interruption. The default is `1m`.
     #[serde(default, rename = "for")]
-    held_for: Option<Lasting>,
+    held_for: Option<ManifestDuration>,
 }
 
 /// What to do when the signal has no data.
@@ -309,7 +309,7 @@ impl When {
                 );
                 return Err(FieldError::new("spec.when.over", problem));
             }
-            Some(Lasting(over)) => over,
+            Some(ManifestDuration(over)) => over,
         };
         let is_latency = matches!(signal, Signal::LatencyP50 | Signal::LatencyP99);
         let known = WINDOWS.iter().filter(|window| !is_latency || **window <= LATENCY_WINDOW_MAX);

@@ -46,7 +46,7 @@ pub use values::values;
 
 use self::episode::{AlertState, Episode};
 use crate::contacts::message::Severity;
-use crate::duration::Lasting;
+use crate::duration::ManifestDuration;
 use crate::resources::{FieldError, Kind, Subject};
 use crate::signals::Per;
 pub use crate::signals::{ObjectRef, Signal, Unit};
@@ -72,7 +72,7 @@ pub struct Alert {
     pub notify: Vec<String>,
     /// Interval at which the notification is repeated while the alert fires. The default is `4h`.
     #[serde(default)]
-    pub repeat: Option<Lasting>,
+    pub repeat: Option<ManifestDuration>,
     /// Link to the runbook.
     #[serde(default)]
     pub runbook: Option<String>,

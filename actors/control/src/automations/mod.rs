@@ -38,7 +38,7 @@ use self::secrets::VARIABLES;
 pub use self::template::Template;
 use crate::contacts::address::Address;
 use crate::contacts::{Webhook, github};
-use crate::duration::Lasting;
+use crate::duration::ManifestDuration;
 use crate::resources::{FieldError, Kind, Secret, Subject};
 use crate::sources::{ModelSource, has_credentials, without_secrets};
 use crate::suggestions::did_you_mean;
@@ -90,7 +90,7 @@ pub struct Trigger {
     pub webhook: Option<WebhookTrigger>,
     /// How often the source is asked, and the shortest time between two runs: `1m` unless it is said.
     #[serde(default)]
-    pub every: Option<Lasting>,
+    pub every: Option<ManifestDuration>,
 }
 
 /// Who may start a run by a webhook, besides those with a token of the cluster.

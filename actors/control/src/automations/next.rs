@@ -18,7 +18,7 @@ use super::run::{
 use super::{Automation, Push, StepError};
 use crate::alerts::{self, Alert};
 use crate::contacts::message::shortened;
-use crate::duration::Lasting;
+use crate::duration::ManifestDuration;
 use crate::jobs::retry_delay;
 use crate::jobs::run::{delete_detail, format_time, run_name};
 use crate::release::{ReleaseStep, Situation, next_step, rollout_name, short_name};
@@ -213,7 +213,7 @@ fn pause(one: &AutomationState, run: &RunRecord, now: StepTime) -> Option<String
     let last = last_start(one, run, every)?;
     let is_corrected = one.before(run).next().is_some_and(|before| one.has_changed_since(&before.run));
     let is_early = !run.run.again && !is_corrected && now.wall.duration_since(last).unsigned_abs() < every;
-    is_early.then(|| format!("the last run began less than {} ago", Lasting(every)))
+    is_early.then(|| format!("the last run began less than {} ago", ManifestDuration(every)))
 }
 
 /// Returns the time at which the run before this one could take its first step. A run that had to wait began earlier.

@@ -14,7 +14,7 @@ pub const DECISIONS_AFTER_MARK_MAX: u64 = 1 << 22;
 const MARKS_PER_HORIZON: u32 = 64;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Life {
+struct BootRecord {
     began: Option<LogTime>,
     decided: u64,
     has_ended: bool,
@@ -39,7 +39,7 @@ pub struct Boots {
     first: u32,
     current: u32,
     horizon: Duration,
-    lives: BTreeMap<u32, Life>,
+    lives: BTreeMap<u32, BootRecord>,
     /// First life from which on deltas name the credited decisions.
     named_since: u32,
     /// First life from which on every count of requests has a mark.
@@ -52,7 +52,7 @@ impl Boots {
         let stored = stored.unwrap_or_else(|| StoredBoots { first: current, ..StoredBoots::default() });
         let [named_since, marked_since] =
             [stored.named_since, stored.marked_since].map(|since| if since == 0 { current } else { since });
-        let lives = stored.lives.into_iter().map(|life| (life.boot, Life::from(life))).collect();
+        let lives = stored.lives.into_iter().map(|life| (life.boot, BootRecord::from(life))).collect();
         let mut boots = Self { first: stored.first, current, horizon, lives, named_since, marked_since };
         boots.lives.entry(current).or_default().has_ended = false;
         boots
@@ -150,7 +150,7 @@ impl Boots {
         let oldest = self.oldest(now);
         let mut forgotten = Vec::new();
         // When a life began, all decisions of earlier lives had been made.
-        let began_long_ago = |life: &Life| life.began.is_some_and(|began| began <= oldest);
+        let began_long_ago = |life: &BootRecord| life.began.is_some_and(|began| began <= oldest);
         let newest_old = self.lives.iter().rev().find(|(_, life)| began_long_ago(life));
         if let Some(first) = newest_old.map(|(boot, _)| *boot).filter(|boot| *boot > self.first) {
             self.first = first;
@@ -177,7 +177,7 @@ impl Boots {
     }
 }
 
-impl Life {
+impl BootRecord {
     /// Returns the last decision that is known to have been made by `oldest`.
     fn too_old(&self, oldest: LogTime) -> Option<u64> {
         let marks = self.marks.iter().rev();
@@ -186,7 +186,7 @@ impl Life {
     }
 }
 
-impl From<StoredLife> for Life {
+impl From<StoredLife> for BootRecord {
     fn from(stored: StoredLife) -> Self {
         let times = stored.mark_times.into_iter().map(LogTime::from_micros);
         let marks = times.zip(stored.mark_sequences).collect();

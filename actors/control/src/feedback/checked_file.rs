@@ -3,7 +3,7 @@
 use prost::Message;
 
 use super::disk::FileStore;
-use super::segments::LaneError;
+use super::segments::SegmentError;
 
 pub(super) fn checked(message: &impl Message) -> Vec<u8> {
     let content = message.encode_to_vec();
@@ -16,7 +16,7 @@ pub(super) fn checked(message: &impl Message) -> Vec<u8> {
 pub(super) fn read_checked<M: Message + Default>(
     disk: &impl FileStore,
     name: &str,
-) -> Result<Option<M>, LaneError> {
+) -> Result<Option<M>, SegmentError> {
     let bytes = match disk.read(name) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         other => other?,
@@ -28,6 +28,6 @@ pub(super) fn read_checked<M: Message + Default>(
     M::decode(content).map(Some).map_err(|_| damaged(name))
 }
 
-pub(super) fn damaged(name: &str) -> LaneError {
-    LaneError::Damaged { name: name.to_owned(), byte: 0 }
+pub(super) fn damaged(name: &str) -> SegmentError {
+    SegmentError::Damaged { name: name.to_owned(), byte: 0 }
 }

@@ -11,7 +11,7 @@ use super::credit_records::{FollowedCredits, Takeover};
 use super::disk::FileStore;
 use super::records::Content;
 use super::reward_journal::RewardJournal;
-use super::segments::LaneError;
+use super::segments::SegmentError;
 
 /// The nodes whose credits a home follows, and how far it has read them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -34,7 +34,7 @@ impl<D: FileStore> RewardJournal<D> {
     }
 
     /// Takes in the next credits for a node's decisions, each with its log time.
-    pub fn apply_credits(&mut self, node: NodeId, said: &[(LogTime, Credits)]) -> Result<(), LaneError> {
+    pub fn apply_credits(&mut self, node: NodeId, said: &[(LogTime, Credits)]) -> Result<(), SegmentError> {
         let at = said.last().map_or(0, |(at, _)| at.as_micros());
         let credits = said.iter().map(|(_, credits)| credits.into()).collect();
         self.write(Content::Heard(FollowedCredits { home: node.get(), has_missed: false, credits, at }))?;
@@ -43,7 +43,7 @@ impl<D: FileStore> RewardJournal<D> {
     }
 
     /// Notes that some credits for a node's decisions may be missing for good.
-    pub fn mark_gap(&mut self, node: NodeId) -> Result<(), LaneError> {
+    pub fn mark_gap(&mut self, node: NodeId) -> Result<(), SegmentError> {
         self.write(Content::Heard(FollowedCredits {
             home: node.get(),
             has_missed: true,
@@ -52,13 +52,18 @@ impl<D: FileStore> RewardJournal<D> {
     }
 
     /// Notes that all credits before this log entry were read, for every node that any were read of.
-    pub fn mark_read(&mut self, until: LogIndex) -> Result<(), LaneError> {
+    pub fn mark_read(&mut self, until: LogIndex) -> Result<(), SegmentError> {
         self.write(Content::HeardUntil(until.get()))
     }
 
     /// Begins to answer for a removed node, after all its credits were read. According to the replicated
     /// state, no decision after `newest` has been credited.
-    pub fn take_over(&mut self, node: NodeId, newest: DecisionNumber, now: LogTime) -> Result<(), LaneError> {
+    pub fn take_over(
+        &mut self,
+        node: NodeId,
+        newest: DecisionNumber,
+        now: LogTime,
+    ) -> Result<(), SegmentError> {
         let newest = Some(newest.into());
         self.write(Content::Succeeded(Takeover { home: node.get(), newest, since: now.as_micros() }))
     }

@@ -11,7 +11,7 @@ use starling_domain::NodeId;
 use super::disk::FileStore;
 use super::item::{Disposition, Feedback};
 use super::records::StoredFeedback;
-use super::segments::{LaneError, Position, Segments, record_bytes};
+use super::segments::{Position, SegmentError, Segments, record_bytes};
 
 const LANE: &str = "for-";
 const SEGMENT_BYTES_MAX: u64 = 4 << 20;
@@ -37,7 +37,7 @@ pub struct OutboxBatch {
     pub until: Position,
 }
 
-struct Lane {
+struct PeerQueue {
     segments: Segments,
     delivered: Position,
 }
@@ -45,18 +45,18 @@ struct Lane {
 pub struct FeedbackOutbox<D> {
     disk: D,
     bytes_max: u64,
-    lanes: BTreeMap<NodeId, Lane>,
+    lanes: BTreeMap<NodeId, PeerQueue>,
 }
 
 impl<D: FileStore> FeedbackOutbox<D> {
     /// Finds the feedback that waits on disk.
-    pub fn open(mut disk: D, bytes_max: u64) -> Result<Self, LaneError> {
+    pub fn open(mut disk: D, bytes_max: u64) -> Result<Self, SegmentError> {
         let mut lanes = BTreeMap::new();
         for name in disk.list()? {
             let home = name.strip_prefix(LANE).and_then(|rest| rest.split_once('/')?.0.parse().ok());
             let Some(home) = home.map(NodeId::new) else { continue };
             if let Entry::Vacant(lane) = lanes.entry(home) {
-                lane.insert(Lane::open(&mut disk, home)?);
+                lane.insert(PeerQueue::open(&mut disk, home)?);
             }
         }
         Ok(Self { disk, bytes_max, lanes })
@@ -79,7 +79,7 @@ impl<D: FileStore> FeedbackOutbox<D> {
         home: NodeId,
         items: &[Feedback],
         unix_micros: u64,
-    ) -> Result<Result<(), OutboxFull>, LaneError> {
+    ) -> Result<Result<(), OutboxFull>, SegmentError> {
         let records: Vec<Vec<u8>> = items
             .iter()
             .map(|item| StoredFeedback::new(item, Disposition::Stored, unix_micros).encode_to_vec())
@@ -90,7 +90,7 @@ impl<D: FileStore> FeedbackOutbox<D> {
             return Ok(Err(OutboxFull { bytes, bytes_max: self.bytes_max }));
         }
         if !self.lanes.contains_key(&home) {
-            self.lanes.insert(home, Lane::open(&mut self.disk, home)?);
+            self.lanes.insert(home, PeerQueue::open(&mut self.disk, home)?);
         }
         if let Some(lane) = self.lanes.get_mut(&home) {
             records.iter().for_each(|record| lane.segments.append(record));
@@ -99,7 +99,7 @@ impl<D: FileStore> FeedbackOutbox<D> {
     }
 
     /// Makes all items durable.
-    pub fn sync(&mut self) -> Result<(), LaneError> {
+    pub fn sync(&mut self) -> Result<(), SegmentError> {
         for lane in self.lanes.values_mut().filter(|lane| lane.segments.has_unsynced()) {
             if lane.segments.sync(&mut self.disk)? {
                 lane.segments.begin_segment();
@@ -109,7 +109,7 @@ impl<D: FileStore> FeedbackOutbox<D> {
     }
 
     /// Returns the oldest items for a home, at most `items_max`. All items must be synced.
-    pub fn first(&self, home: NodeId, items_max: usize) -> Result<Option<OutboxBatch>, LaneError> {
+    pub fn first(&self, home: NodeId, items_max: usize) -> Result<Option<OutboxBatch>, SegmentError> {
         let Some(lane) = self.lanes.get(&home) else { return Ok(None) };
         let mut parcel = OutboxBatch { items: Vec::new(), until: lane.delivered };
         lane.segments.scan(&self.disk, lane.delivered, u64::MAX, |record, next| {
@@ -124,13 +124,13 @@ impl<D: FileStore> FeedbackOutbox<D> {
 
     /// Erases items, and returns their number. Zeros take their place, which are no item, so that the positions of
     /// a delivery under way stay valid.
-    pub fn erase(&mut self, is_unwanted: impl Fn(&Feedback) -> bool) -> Result<u64, LaneError> {
+    pub fn erase(&mut self, is_unwanted: impl Fn(&Feedback) -> bool) -> Result<u64, SegmentError> {
         self.sync()?;
         let blank = |record: &[u8]| {
             is_unwanted(&StoredFeedback::decode(record).ok()?.feedback()).then(|| vec![0; record.len()])
         };
         let mut erased = 0;
-        for Lane { segments, .. } in self.lanes.values_mut() {
+        for PeerQueue { segments, .. } in self.lanes.values_mut() {
             for segment in segments.first_segment()..=segments.last_segment() {
                 erased += segments.rewrite(&mut self.disk, segment, blank)?;
             }
@@ -139,7 +139,7 @@ impl<D: FileStore> FeedbackOutbox<D> {
     }
 
     /// Removes the items before `until`, which the home has received.
-    pub fn delivered(&mut self, home: NodeId, until: Position) -> Result<(), LaneError> {
+    pub fn delivered(&mut self, home: NodeId, until: Position) -> Result<(), SegmentError> {
         let Some(lane) = self.lanes.get_mut(&home) else { return Ok(()) };
         lane.delivered = lane.delivered.max(until);
         if lane.delivered == lane.segments.end() && !lane.segments.has_unsynced() && until.byte > 0 {
@@ -150,8 +150,8 @@ impl<D: FileStore> FeedbackOutbox<D> {
     }
 }
 
-impl Lane {
-    fn open(disk: &mut impl FileStore, home: NodeId) -> Result<Self, LaneError> {
+impl PeerQueue {
+    fn open(disk: &mut impl FileStore, home: NodeId) -> Result<Self, SegmentError> {
         let segments = Segments::open(disk, &format!("{LANE}{home}"), SEGMENT_BYTES_MAX)?;
         let delivered = Position { segment: segments.first_segment(), byte: 0 };
         Ok(Self { segments, delivered })

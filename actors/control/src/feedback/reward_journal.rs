@@ -31,7 +31,7 @@ use super::records::{
     StoredFeedback,
 };
 use super::reward_index::{RewardKey, RewardState};
-use super::segments::{LaneError, Position, Segments};
+use super::segments::{Position, SegmentError, Segments};
 use super::verdict::{FeedbackVerdict, judge};
 
 const JOURNAL: &str = "journal";
@@ -112,7 +112,7 @@ pub struct RewardJournal<D> {
 
 impl<D: FileStore> RewardJournal<D> {
     /// Reads the files. `boot` is the number of this node's starts.
-    pub fn open(mut disk: D, node: NodeId, boot: u32, limits: JournalLimits) -> Result<Self, LaneError> {
+    pub fn open(mut disk: D, node: NodeId, boot: u32, limits: JournalLimits) -> Result<Self, SegmentError> {
         let mut journal = Segments::open(&mut disk, JOURNAL, limits.segment_bytes)?;
         let aside = Segments::open(&mut disk, ASIDE, limits.segment_bytes)?;
         let boots = Boots::open(boot, limits.horizon, read_checked::<StoredBoots>(&disk, BOOTS)?);
@@ -130,7 +130,7 @@ impl<D: FileStore> RewardJournal<D> {
         journal.scan(&disk, from, u64::MAX, |record, next| {
             let folded = match JournalEntry::decode(record) {
                 Ok(JournalEntry { content: Some(content) }) => {
-                    journal_state.fold(&disk, next.segment, &content).map_err(LaneError::Io)
+                    journal_state.fold(&disk, next.segment, &content).map_err(SegmentError::Io)
                 }
                 _ => Err(damaged(JOURNAL)),
             };
@@ -174,7 +174,7 @@ impl<D: FileStore> RewardJournal<D> {
 
     /// Tells the home that the log has this node's deltas up to `number`. A home whose files are lost, or are an older
     /// state, goes on from there, and true is returned. It cannot tell which decisions of earlier starts have a reward.
-    pub fn resume_after(&mut self, number: u64) -> Result<bool, LaneError> {
+    pub fn resume_after(&mut self, number: u64) -> Result<bool, SegmentError> {
         let is_behind = self.unused_at_start.take().is_some_and(|unused| unused <= number);
         if is_behind {
             self.boots.give_up_earlier_lives();
@@ -197,7 +197,7 @@ impl<D: FileStore> RewardJournal<D> {
         &mut self,
         items: &[Feedback],
         moment: JournalContext<'_>,
-    ) -> Result<Vec<PendingReceipt>, LaneError> {
+    ) -> Result<Vec<PendingReceipt>, SegmentError> {
         let mut credited = self.credited_to_be_taken_back(items, moment)?;
         let mut taken = Vec::with_capacity(items.len());
         for feedback in items {
@@ -213,7 +213,7 @@ impl<D: FileStore> RewardJournal<D> {
     }
 
     /// Makes everything that was taken durable.
-    pub fn sync(&mut self) -> Result<(), LaneError> {
+    pub fn sync(&mut self) -> Result<(), SegmentError> {
         if self.journal.has_unsynced() {
             self.checkpoint_due = self.journal.sync(&mut self.disk)?;
         }
@@ -226,7 +226,7 @@ impl<D: FileStore> RewardJournal<D> {
 
     /// Makes everything durable, and returns the first delta that the log has not confirmed. If none waits,
     /// closes the open one, provided that it has any credits. After a crash the same delta is made again.
-    pub fn seal(&mut self) -> Result<Option<&SealedDelta>, LaneError> {
+    pub fn seal(&mut self) -> Result<Option<&SealedDelta>, SegmentError> {
         if self.journal_state.sealed.is_empty() && !self.journal_state.open.is_empty() {
             self.close_delta()?;
         }
@@ -235,7 +235,7 @@ impl<D: FileStore> RewardJournal<D> {
     }
 
     /// Notes that the log has confirmed all deltas up to this one.
-    pub fn committed(&mut self, number: u64) -> Result<(), LaneError> {
+    pub fn committed(&mut self, number: u64) -> Result<(), SegmentError> {
         if self.journal_state.sealed.front().is_some_and(|first| first.number <= number) {
             // The next sync makes this durable. After an earlier crash the delta is proposed again.
             self.write(Content::Committed(number))?;
@@ -268,7 +268,7 @@ impl<D: FileStore> RewardJournal<D> {
         draws: impl IntoIterator<Item = (DeltaCell, u64)>,
         log_time: LogTime,
         decided: u64,
-    ) -> Result<(), LaneError> {
+    ) -> Result<(), SegmentError> {
         self.awaits_count = false;
         let since = self.counted_at.replace(log_time).unwrap_or(log_time);
         let mut known = HashMap::with_capacity(arms.len());
@@ -296,7 +296,7 @@ impl<D: FileStore> RewardJournal<D> {
     }
 
     /// Marks the time, makes a checkpoint if one is due, and drops what is too old. Called every few seconds.
-    pub fn maintain(&mut self, log_time: LogTime, decided: u64) -> Result<(), LaneError> {
+    pub fn maintain(&mut self, log_time: LogTime, decided: u64) -> Result<(), SegmentError> {
         self.sync()?;
         if self.boots.mark(log_time, decided) {
             self.disk.replace(BOOTS, &checked(&self.boots.stored()))?;
@@ -317,7 +317,7 @@ impl<D: FileStore> RewardJournal<D> {
 
     /// Drops the account of a node for which no member answers any more. If the journal brings it back at a start, the
     /// caller asks again.
-    pub fn forget_node(&mut self, node: NodeId) -> Result<(), LaneError> {
+    pub fn forget_node(&mut self, node: NodeId) -> Result<(), SegmentError> {
         if let Some(mut inheritance) = self.journal_state.inherited.remove(&node) {
             inheritance.account.rewarded.forget_until(&mut self.disk, DecisionNumber::ALL)?;
         }
@@ -325,13 +325,13 @@ impl<D: FileStore> RewardJournal<D> {
     }
 
     /// Removes the labels, values and units that earlier releases have stored. Returns the number of records.
-    pub fn scrub(&mut self) -> Result<u64, LaneError> {
+    pub fn scrub(&mut self) -> Result<u64, SegmentError> {
         self.sync()?;
         std::iter::from_fn(|| self.scrub_next_segment().transpose()).sum()
     }
 
     /// Returns `None` if no segment is left.
-    fn scrub_next_segment(&mut self) -> Result<Option<u64>, LaneError> {
+    fn scrub_next_segment(&mut self) -> Result<Option<u64>, SegmentError> {
         let scrubbed =
             |kept: StoredFeedback| Some(kept.clone().without_values()).filter(|clean| *clean != kept);
         if let Some(segment) = self.unscrubbed.0.next() {
@@ -370,7 +370,7 @@ impl<D: FileStore> RewardJournal<D> {
     }
 
     /// Removes the segments whose decisions are too old to be rewarded or retracted.
-    fn remove_expired(&mut self, log_time: LogTime) -> Result<(), LaneError> {
+    fn remove_expired(&mut self, log_time: LogTime) -> Result<(), SegmentError> {
         let oldest = log_time.as_micros().saturating_sub(self.limits.horizon.as_micros() as u64);
         let expired = self.rolls.partition_point(|roll| roll.at < oldest);
         if let Some(roll) = self.rolls.drain(..expired).next_back() {
@@ -382,7 +382,7 @@ impl<D: FileStore> RewardJournal<D> {
     }
 
     /// Called when the node makes no more decisions.
-    pub fn end(&mut self, log_time: LogTime, decided: u64) -> Result<(), LaneError> {
+    pub fn end(&mut self, log_time: LogTime, decided: u64) -> Result<(), SegmentError> {
         self.boots.end(log_time, decided);
         self.sync()?;
         Ok(self.disk.replace(BOOTS, &checked(&self.boots.stored()))?)
@@ -398,7 +398,7 @@ impl<D: FileStore> RewardJournal<D> {
         feedback: &Feedback,
         moment: JournalContext<'_>,
         credited: &mut HashMap<RewardKey, Option<Option<CreditedCell>>>,
-    ) -> Result<PendingReceipt, LaneError> {
+    ) -> Result<PendingReceipt, SegmentError> {
         let key = key_of(feedback);
         let (age, counted, reward_state) = self.what_is_known(feedback, &key, moment)?;
         let kept = |verdict| StoredFeedback::new(feedback, verdict, moment.unix_micros).without_values();
@@ -469,7 +469,7 @@ impl<D: FileStore> RewardJournal<D> {
         feedback: &Feedback,
         key: &RewardKey,
         moment: JournalContext<'_>,
-    ) -> Result<(Age, Option<LogTime>, RewardState), LaneError> {
+    ) -> Result<(Age, Option<LogTime>, RewardState), SegmentError> {
         let epoch = feedback.decision.epoch;
         if epoch.get() > moment.applied.get() {
             let reason = format!("its epoch {epoch} has not come yet");
@@ -496,18 +496,18 @@ impl<D: FileStore> RewardJournal<D> {
         Ok((age, own.times.get(key.decision).or(self.counted_at), reward_state))
     }
 
-    pub(super) fn write(&mut self, content: Content) -> Result<(), LaneError> {
+    pub(super) fn write(&mut self, content: Content) -> Result<(), SegmentError> {
         let segment = self.journal.last_segment();
         self.journal_state.fold(&self.disk, segment, &content)?;
         self.journal.append(&JournalEntry { content: Some(content) }.encode_to_vec());
         Ok(())
     }
 
-    fn close_if_full(&mut self) -> Result<(), LaneError> {
+    fn close_if_full(&mut self) -> Result<(), SegmentError> {
         if self.journal_state.open.is_full() { self.close_delta() } else { Ok(()) }
     }
 
-    fn close_delta(&mut self) -> Result<(), LaneError> {
+    fn close_delta(&mut self) -> Result<(), SegmentError> {
         self.write(Content::Sealed(self.journal_state.next_delta))
     }
 
@@ -527,7 +527,7 @@ impl<D: FileStore> RewardJournal<D> {
         &mut self,
         items: &[Feedback],
         moment: JournalContext<'_>,
-    ) -> Result<HashMap<RewardKey, Option<Option<CreditedCell>>>, LaneError> {
+    ) -> Result<HashMap<RewardKey, Option<Option<CreditedCell>>>, SegmentError> {
         let retractions = items.iter().filter(|feedback| feedback.retract);
         let retractions = retractions.filter(|feedback| is_looked_at(feedback, moment.ledger));
         let mut found: HashMap<RewardKey, Option<Option<CreditedCell>>> =
@@ -565,12 +565,12 @@ impl<D: FileStore> RewardJournal<D> {
         Ok(found)
     }
 
-    pub(super) fn checkpoint_if_due(&mut self) -> Result<(), LaneError> {
+    pub(super) fn checkpoint_if_due(&mut self) -> Result<(), SegmentError> {
         if self.checkpoint_due { self.checkpoint() } else { Ok(()) }
     }
 
     /// Called when the last segment is full or old. Sums up everything until now and begins a new segment.
-    fn checkpoint(&mut self) -> Result<(), LaneError> {
+    fn checkpoint(&mut self) -> Result<(), SegmentError> {
         self.journal_state.save(&mut self.disk)?;
         let from_segment = self.journal.last_segment() + 1;
         let checkpoint =

@@ -18,7 +18,7 @@ pub struct Position {
 
 /// Reason why a lane cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum LaneError {
+pub enum SegmentError {
     #[error("feedback store: {0}")]
     Io(#[from] io::Error),
     /// A record that was written completely is damaged.
@@ -49,7 +49,7 @@ pub struct Segments {
 
 impl Segments {
     /// Finds the segments, and cuts off an incomplete end.
-    pub fn open(disk: &mut impl FileStore, name: &str, segment_bytes_max: u64) -> Result<Self, LaneError> {
+    pub fn open(disk: &mut impl FileStore, name: &str, segment_bytes_max: u64) -> Result<Self, SegmentError> {
         let mut lane = Self {
             name: name.to_owned(),
             segment_bytes_max,
@@ -172,7 +172,7 @@ impl Segments {
         from: Position,
         through: u64,
         mut look: impl FnMut(&[u8], Position) -> bool,
-    ) -> Result<(), LaneError> {
+    ) -> Result<(), SegmentError> {
         let last = self.last_segment();
         if from.segment > through {
             return Ok(());
@@ -192,7 +192,7 @@ impl Segments {
                 }
             }
             if at < content.len() && number != last {
-                return Err(LaneError::Damaged { name: file, byte: at });
+                return Err(SegmentError::Damaged { name: file, byte: at });
             }
         }
         Ok(())
@@ -205,7 +205,7 @@ impl Segments {
         disk: &mut impl FileStore,
         segment: u64,
         mut change: impl FnMut(&[u8]) -> Option<Vec<u8>>,
-    ) -> Result<u64, LaneError> {
+    ) -> Result<u64, SegmentError> {
         let mut content = Vec::new();
         let mut changed = 0;
         self.scan(disk, Position { segment, byte: 0 }, segment, |record, _| {

@@ -27,7 +27,7 @@ use super::ledger::CountedArm;
 use super::outbox::{FeedbackOutbox, OutboxBatch, OutboxFull};
 use super::replicated::ReplicatedLog;
 use super::reward_journal::{JournalContext, JournalLimits, PendingReceipt, RewardJournal};
-use super::segments::{LaneError, Position};
+use super::segments::{Position, SegmentError};
 
 /// Most items that may wait for the thread. Beyond this, feedback is refused.
 const ITEMS_WAITING_MAX: usize = 100_000;
@@ -111,7 +111,7 @@ impl RewardStore {
         config: StoreConfig,
         replicated: Arc<dyn ReplicatedLog>,
         counts: NodeCounts,
-    ) -> Result<Self, LaneError> {
+    ) -> Result<Self, SegmentError> {
         let disk = |name: &str| folder(&config.folder.join(name), config.is_durable);
         let home = RewardJournal::open(disk("home")?, config.node, config.boot, config.home)?;
         let outbox = FeedbackOutbox::open(disk("outbox")?, config.outbox_bytes_max)?;
@@ -289,7 +289,7 @@ type DeferredReply = Box<dyn FnOnce() + Send>;
 
 impl<D: FileStore> Writer<D> {
     /// Runs until the end, or until an error, after which the state of the files is unknown.
-    fn run(mut self, mut orders: mpsc::Receiver<StoreRequest>) -> Result<(), LaneError> {
+    fn run(mut self, mut orders: mpsc::Receiver<StoreRequest>) -> Result<(), SegmentError> {
         let mut last_housekeeping = Instant::now();
         let mut last_counting = Instant::now();
         self.keep_house()?;
@@ -329,7 +329,7 @@ impl<D: FileStore> Writer<D> {
         Ok(())
     }
 
-    fn count_requests(&mut self) -> Result<(), LaneError> {
+    fn count_requests(&mut self) -> Result<(), SegmentError> {
         if !self.home.can_count() {
             return Ok(());
         }
@@ -349,12 +349,12 @@ impl<D: FileStore> Writer<D> {
         self.home.count_requests(arms.collect(), draws, view.log_time, decided)
     }
 
-    fn keep_house(&mut self) -> Result<(), LaneError> {
+    fn keep_house(&mut self) -> Result<(), SegmentError> {
         self.home.maintain(self.replicated.view().log_time, (self.counts.decided)())
     }
 
     /// If the caller has gone, its answer is dropped; that is no error.
-    fn carry_out(&mut self, order: StoreRequest) -> Result<Option<DeferredReply>, LaneError> {
+    fn carry_out(&mut self, order: StoreRequest) -> Result<Option<DeferredReply>, SegmentError> {
         fn later<T: Send + 'static>(reply: oneshot::Sender<T>, answer: T) -> Option<DeferredReply> {
             Some(Box::new(move || drop(reply.send(answer))))
         }
@@ -433,7 +433,10 @@ impl<D: FileStore> Writer<D> {
         })
     }
 
-    fn take(&mut self, items: &[Feedback]) -> Result<Result<Vec<PendingReceipt>, FeedbackError>, LaneError> {
+    fn take(
+        &mut self,
+        items: &[Feedback],
+    ) -> Result<Result<Vec<PendingReceipt>, FeedbackError>, SegmentError> {
         if self.is_closed {
             return Ok(Err(FeedbackError::Unavailable("this node is stopping".to_owned())));
         }

@@ -26,12 +26,12 @@ const FOLLOW_INTERVAL: Duration = Duration::from_secs(10);
 const CREDITS_AT_ONCE: usize = 64;
 
 /// Reason why the credits could not be read.
-enum NotHeard {
+enum CreditReadError {
     StoreEnded(FeedbackError),
     NotNow(String),
 }
 
-impl From<FeedbackError> for NotHeard {
+impl From<FeedbackError> for CreditReadError {
     fn from(error: FeedbackError) -> Self {
         Self::StoreEnded(error)
     }
@@ -59,10 +59,10 @@ pub(super) async fn run(
             last_heard = Some(Instant::now());
             match take_over(&store, &*replicated, &mut following, &removed).await {
                 Ok(()) => {}
-                Err(NotHeard::StoreEnded(error)) => {
+                Err(CreditReadError::StoreEnded(error)) => {
                     return tracing::debug!(%error, "nobody's decisions are followed any more");
                 }
-                Err(NotHeard::NotNow(reason)) => {
+                Err(CreditReadError::NotNow(reason)) => {
                     tracing::warn!(
                         reason,
                         removed = removed.len(),
@@ -82,7 +82,7 @@ async fn take_over(
     replicated: &dyn ReplicatedLog,
     following: &mut FollowedNodes,
     removed: &[Predecessor],
-) -> Result<(), NotHeard> {
+) -> Result<(), CreditReadError> {
     forget_unknown(store, replicated, following).await?;
     let nodes = replicated.followed().into_iter().chain(removed.iter().map(|removed| removed.node));
     let nodes = nodes.filter(|node| !following.answered.contains(node)).collect();
@@ -122,7 +122,7 @@ async fn listen(
     replicated: &dyn ReplicatedLog,
     following: &mut FollowedNodes,
     nodes: BTreeSet<NodeId>,
-) -> Result<(), NotHeard> {
+) -> Result<(), CreditReadError> {
     let known = following.clone();
     let start = |node: &NodeId| {
         if known.nodes.contains(node) {
@@ -146,7 +146,7 @@ async fn listen(
     // Searching the history for the next entry takes longer than seeing that there is no new delta.
     let is_behind = |next: LogIndex| newest_delta.is_some_and(|newest| newest >= next);
     while is_behind(next)
-        && let Some(page) = replicated.deltas(next).await.map_err(NotHeard::NotNow)?
+        && let Some(page) = replicated.deltas(next).await.map_err(CreditReadError::NotNow)?
     {
         let mut heard: BTreeMap<NodeId, Vec<(LogTime, Credits)>> = BTreeMap::new();
         for delta in page.deltas {

@@ -40,8 +40,8 @@ const LOOK_AGAIN: Duration = Duration::from_millis(200);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Identifies the sources of a basis: the background's digest, and the revisions of `Factors` and `Capture`.
-type MadeOf = (String, LogIndex, Option<LogIndex>);
-type BackgroundCache = HashMap<VersionId, (MadeOf, Arc<ExplanationSetup>)>;
+type BackgroundKey = (String, LogIndex, Option<LogIndex>);
+type BackgroundCache = HashMap<VersionId, (BackgroundKey, Arc<ExplanationSetup>)>;
 
 /// The background of a version, with the declaration of its factors.
 pub struct VersionBackground {

@@ -295,11 +295,11 @@ struct Writer {
     journal: Arc<Journal>,
     boot: u32,
     number: u64,
-    piece: Option<Piece>,
+    piece: Option<OpenJournalFile>,
 }
 
 /// The file that is being written.
-struct Piece {
+struct OpenJournalFile {
     file: File,
     path: PathBuf,
     bytes: u64,
@@ -446,7 +446,8 @@ impl Writer {
                 let file = OpenOptions::new().create_new(true).append(true).open(&path)?;
                 // Makes the name of the file durable.
                 File::open(&self.journal.folder)?.sync_all()?;
-                self.piece = Some(Piece { file, path, bytes: 0, synced: Instant::now(), is_synced: true });
+                self.piece =
+                    Some(OpenJournalFile { file, path, bytes: 0, synced: Instant::now(), is_synced: true });
             }
         }
         let Some(piece) = &mut self.piece else { return Ok(()) };

@@ -28,7 +28,7 @@ pub(super) const ALL_TIME: Period = i64::MIN..i64::MAX;
 
 /// Rows that a node has logged in a period, and that no member has.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Gap {
+struct LostRows {
     node: NodeId,
     nodes: u64,
     is_restored: bool,
@@ -79,7 +79,7 @@ pub(super) fn micros(span: Duration) -> i64 {
 }
 
 /// For a node that kept tables: everything after its newest copy, or after the state of its older disk, is lost.
-fn gap_of_tables(loss: &Loss, copy: Option<CopyStamp>) -> Gap {
+fn gap_of_tables(loss: &Loss, copy: Option<CopyStamp>) -> LostRows {
     let copied = copy.filter(|stamp| *stamp > UNSTAMPED).map(|stamp| stamp.at);
     // Rows that another node has handed over since then may be of any age.
     let from = loss.restored_to.or(copied).filter(|from| *from >= loss.last_handover.min(loss.last_heard));
@@ -87,14 +87,14 @@ fn gap_of_tables(loss: &Loss, copy: Option<CopyStamp>) -> Gap {
 }
 
 /// For a node that wrote its rows elsewhere: only its journal is lost.
-fn gap_of_journal(loss: &Loss, lasts: Duration) -> Gap {
+fn gap_of_journal(loss: &Loss, lasts: Duration) -> LostRows {
     gap(loss, loss.last_heard.as_unix_micros().cast_signed().saturating_sub(micros(lasts)))
 }
 
-fn gap(loss: &Loss, from: i64) -> Gap {
+fn gap(loss: &Loss, from: i64) -> LostRows {
     let from = if loss.merged > 0 { i64::MIN } else { from };
     let period = from..loss.last_heard.as_unix_micros().cast_signed();
-    Gap {
+    LostRows {
         node: loss.node_id,
         nodes: u64::from(loss.merged) + 1,
         is_restored: loss.restored_to.is_some(),
@@ -103,8 +103,8 @@ fn gap(loss: &Loss, from: i64) -> Gap {
     }
 }
 
-fn note(gaps: &[Gap], reads: &[Read]) -> Option<String> {
-    let is_met = |gap: &&Gap| {
+fn note(gaps: &[LostRows], reads: &[Read]) -> Option<String> {
+    let is_met = |gap: &&LostRows| {
         reads.iter().any(|Read { period, logs_since }| {
             *logs_since < gap.index && gap.period.start.max(period.start) < gap.period.end.min(period.end)
         })
@@ -119,7 +119,7 @@ fn note(gaps: &[Gap], reads: &[Read]) -> Option<String> {
     notes.into_iter().flatten().reduce(|first, second| format!("{first}; {second}"))
 }
 
-fn sentence(met: &[&Gap], happened: &str, [of_one, of_several]: [&str; 2]) -> Option<String> {
+fn sentence(met: &[&LostRows], happened: &str, [of_one, of_several]: [&str; 2]) -> Option<String> {
     let from = met.iter().map(|gap| gap.period.start).min()?;
     let until = time(met.iter().map(|gap| gap.period.end.saturating_add(999_999)).max()?);
     let when = if from == i64::MIN {
@@ -194,7 +194,7 @@ mod tests {
     fn a_loss_reaches_back_without_end_if_the_node_may_have_inherited_rows_since() {
         let copied_at = |minute| gap_of_tables(&loss(7), Some(CopyStamp { boot: 1, at: at(minute) }));
         let restored_to = |minute| gap_of_tables(&Loss { restored_to: Some(at(minute)), ..loss(7) }, None);
-        for gap in [&copied_at as &dyn Fn(i64) -> Gap, &restored_to] {
+        for gap in [&copied_at as &dyn Fn(i64) -> LostRows, &restored_to] {
             assert_eq!([9, 11].map(|minute| gap(minute).period.start), [i64::MIN, 11 * MINUTE]);
         }
     }

@@ -52,7 +52,7 @@ use starling_domain::handover::LOGGING_KIND;
 use starling_domain::resources::RESOURCES_SINCE;
 use starling_domain::{FeatureLevel, PartsPerMillion, State};
 
-use crate::duration::Lasting;
+use crate::duration::ManifestDuration;
 use crate::resources::aliases::with_aliases;
 use crate::resources::{FieldError, Kind, Subject};
 use crate::signals::Unit;
@@ -91,7 +91,7 @@ pub struct Capture {
     pub key: Option<Key>,
     /// Retention: how long rows are kept, such as `90d`. Default: until they are deleted.
     #[serde(default, alias = "retention")]
-    pub keep: Option<Lasting>,
+    pub keep: Option<ManifestDuration>,
     /// Fail a request if its prediction cannot be logged.
     #[serde(default)]
     pub audit: Option<Audit>,

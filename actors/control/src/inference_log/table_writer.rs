@@ -36,7 +36,7 @@ impl InferenceLogInner {
     pub(super) async fn run_writer(self: Arc<Self>) {
         loop {
             tokio::time::sleep(self.config.interval).await;
-            if let Err(error) = self.bring(Occasion::Timer).await {
+            if let Err(error) = self.bring(FlushReason::Timer).await {
                 tracing::warn!(%error, "predictions wait in the journal; trying again");
             }
             if let Err(error) = self.send_pending_erasures().await {
@@ -50,10 +50,10 @@ impl InferenceLogInner {
 
     /// After this, the tables contain everything that was answered here before the call.
     pub(super) async fn write(&self) -> Result<(), InferenceLogError> {
-        self.bring(Occasion::Read).await
+        self.bring(FlushReason::Read).await
     }
 
-    async fn bring(&self, occasion: Occasion) -> Result<(), InferenceLogError> {
+    async fn bring(&self, occasion: FlushReason) -> Result<(), InferenceLogError> {
         let mut writing = self.writing.lock().await;
         self.journal.seal().await;
         let mut at_once = if self.forwards_journal() { 1 } else { PIECES_AT_ONCE };
@@ -88,7 +88,7 @@ impl InferenceLogInner {
                 // Either one of the pieces or the disk is the cause, so the pieces are tried one by one.
                 (Err(_), [_, _, ..]) => at_once = 1,
                 (Err(error @ (InferenceLogError::Mistake(_) | InferenceLogError::Died(_))), [piece])
-                    if occasion == Occasion::Timer && writing.is_hopeless(piece) =>
+                    if occasion == FlushReason::Timer && writing.is_hopeless(piece) =>
                 {
                     self.journal.quarantine(piece, &error)?;
                 }
@@ -121,14 +121,14 @@ impl InferenceLogInner {
 
 /// Why the journal is written to the tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Occasion {
+enum FlushReason {
     /// Only these failures count as tries of a piece, because queries may repeat within seconds.
     Timer,
     /// A query, an erasure or a handover needs the rows.
     Read,
 }
 
-impl Occasion {
+impl FlushReason {
     fn priority(self) -> Priority {
         match self {
             Self::Timer => Priority::Background,

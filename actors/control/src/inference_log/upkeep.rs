@@ -17,7 +17,7 @@ use super::node_log::{InferenceLogError, InferenceLogInner, captures, work};
 use super::stores::Cutoffs;
 use super::table_choice::TableChoice;
 use super::worker_protocol::{ExpiredRows, LogWork, OutcomeRetention, REWARDS, labels_table};
-use crate::duration::Lasting;
+use crate::duration::ManifestDuration;
 
 const TIDY_EVERY: Duration = Duration::from_hours(1);
 const RETRY_AFTER: Duration = Duration::from_mins(5);
@@ -241,7 +241,7 @@ fn expire_in(piece: &Path, cutoffs: &Cutoffs) -> io::Result<()> {
 }
 
 fn cutoffs(state: &State, now: WallTime) -> Cutoffs {
-    let before = |keep: Lasting| {
+    let before = |keep: ManifestDuration| {
         let keep = starling_timing::as_micros(keep.0);
         now.as_unix_micros().saturating_sub(keep).cast_signed()
     };

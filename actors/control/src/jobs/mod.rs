@@ -55,7 +55,7 @@ pub use self::runner::progress;
 pub(crate) use self::scheduler::retry_delay;
 pub use self::scheduler::{cancel_run, new_run};
 pub use self::topic::{check_source, check_target};
-use crate::duration::Lasting;
+use crate::duration::ManifestDuration;
 use crate::resources::{FieldError, Kind, Subject};
 
 /// Values of `start`, which may also be a time.
@@ -164,7 +164,7 @@ pub struct Job {
     pub on_outage: Option<OnOutage>,
     /// A run that takes longer is late, which the signal `jobLate` says.
     #[serde(default)]
-    pub finish_within: Option<Lasting>,
+    pub finish_within: Option<ManifestDuration>,
 }
 
 /// One text, or a list of them.

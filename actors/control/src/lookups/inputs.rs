@@ -14,7 +14,7 @@ use starling_tensors::stored_values::{InputBuilder, text_of};
 
 use super::Lookup;
 use super::spec::LOOKUPS_SINCE;
-use crate::duration::Lasting;
+use crate::duration::ManifestDuration;
 use crate::resources::document::spec_of;
 use crate::resources::{FieldError, Kind, Subject, all_of, shown};
 use crate::signals::{ClusterView, Monitored, ObjectRef, Probe, Reading, Signal};
@@ -44,7 +44,7 @@ pub struct Binding {
     #[serde(default, deserialize_with = "present")]
     default: Option<Value>,
     /// A value that was updated longer ago than this counts as missing.
-    max_age: Option<Lasting>,
+    max_age: Option<ManifestDuration>,
     /// Let callers send the input themselves. Their value is then used.
     #[serde(default, rename = "override")]
     pub is_overridable: bool,

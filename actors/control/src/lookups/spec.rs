@@ -8,7 +8,7 @@ use starling_domain::{FeatureLevel, State};
 use starling_serving::request_schema::bindings::LOOKUP_KIND;
 use starling_serving::request_schema::key_template::KeyTemplate;
 
-use crate::duration::Lasting;
+use crate::duration::ManifestDuration;
 use crate::resources::connection::{Address, Tls};
 use crate::resources::{FieldError, Kind, Secret, Subject};
 use crate::units::parse_bytes;
@@ -35,9 +35,9 @@ pub struct Lookup {
     /// A Feast feature server.
     pub(super) feast: Option<FeastSpec>,
     /// The longest time that a request waits for the store. Default: `100ms`.
-    deadline: Option<Lasting>,
+    deadline: Option<ManifestDuration>,
     /// How long each node keeps the rows that it has read, such as `30s`. Default: no cache.
-    cache: Option<Lasting>,
+    cache: Option<ManifestDuration>,
     /// The most memory for the cache on each node. Default: `64MiB`.
     cache_size: Option<String>,
     /// Certificates for a `rediss://` or `https://` address.
@@ -214,7 +214,7 @@ impl Kind for Lookup {
         if self.deadline().is_zero() || self.deadline() > DEADLINE_MAX {
             return Err(FieldError::new(
                 "spec.deadline",
-                format!("must be from 1ms to {}", Lasting(DEADLINE_MAX)),
+                format!("must be from 1ms to {}", ManifestDuration(DEADLINE_MAX)),
             ));
         }
         if let Some(size) = &self.cache_size {
@@ -252,7 +252,7 @@ impl Kind for Lookup {
             (None, Some(feast)) => format!("Feast {} by {}", feast.service, feast.join_keys().join(", ")),
             (None, None) => String::new(),
         };
-        let cache = self.cache().map(|(lifetime, _)| format!(", cached for {}", Lasting(lifetime)));
-        format!("{store}, within {}{}", Lasting(self.deadline()), cache.unwrap_or_default())
+        let cache = self.cache().map(|(lifetime, _)| format!(", cached for {}", ManifestDuration(lifetime)));
+        format!("{store}, within {}{}", ManifestDuration(self.deadline()), cache.unwrap_or_default())
     }
 }

@@ -23,7 +23,7 @@ use super::metrics::StoreMetrics;
 use super::redis::RedisClient;
 use super::signals::RecentTotals;
 use super::spec::DEADLINE_MAX;
-use crate::duration::Lasting;
+use crate::duration::ManifestDuration;
 
 const ID_BYTES_MAX: usize = 512;
 /// Most fields whose defaults are counted.
@@ -273,7 +273,7 @@ impl FeatureStore for LookupStore {
 }
 
 pub(super) fn too_slow(wait: Duration) -> String {
-    format!("no response within {}", Lasting(wait))
+    format!("no response within {}", ManifestDuration(wait))
 }
 
 /// Returns the item of a data-plane core. The last item serves all other threads.

@@ -13,7 +13,7 @@ use starling_domain::rollouts::spec::{MaxDrop, Micro, Millis, Pause, WAIT_MAX};
 use starling_proto::admin::{DeviceKind, InstanceMode, WhenCutOff};
 
 use super::reader::Parsed;
-use crate::duration::{self, Lasting};
+use crate::duration::{self, ManifestDuration};
 use crate::percent::Percent;
 use crate::resources::FieldError;
 pub use crate::resources::shown;
@@ -176,7 +176,7 @@ pub fn each<Form, T>(forms: Option<Vec<Form>>, convert: impl Fn(Form) -> Parsed<
     forms.map(|(index, form)| at(&format!("[{index}]"), convert(form))).collect()
 }
 
-pub fn millis(Lasting(time): Lasting) -> Millis {
+pub fn millis(ManifestDuration(time): ManifestDuration) -> Millis {
     Millis(starling_timing::as_millis(time))
 }
 

@@ -30,7 +30,7 @@ use starling_statistics::quality::{LabelTable, Pick, QualityQuery, Task};
 
 use self::custom::CustomMetricSpec;
 use crate::alerts::QUALITY_SINCE;
-use crate::duration::Lasting;
+use crate::duration::ManifestDuration;
 use crate::explanations::ClassLabel;
 use crate::jobs::{Csv, OneOrMany, check_table, covers};
 use crate::ranking::Ranking;
@@ -71,7 +71,7 @@ pub struct Quality {
     /// The time after which the truth about a prediction is complete, such as `30d`. Younger predictions do not
     /// count yet.
     #[serde(default)]
-    pub after: Option<Lasting>,
+    pub after: Option<ManifestDuration>,
     /// The label of predictions that have none, such as `0` if only frauds are reported. By default they are left
     /// out.
     #[serde(default)]

@@ -23,7 +23,7 @@ use super::outcome::{self, Outcome, wrong_answer};
 use super::spec::{Format, Remote};
 use super::tensors::{self, ModelAddress, ServerConfig};
 use super::{caller_parts, json_replies, json_rows};
-use crate::duration::Lasting;
+use crate::duration::ManifestDuration;
 use crate::http::{
     Client, ClientOptions, Credentials, HeaderName, HeaderValue, Request, Response, Retry, scrubbed,
     secrets_in_path,
@@ -383,7 +383,13 @@ impl ServiceClient {
         let request =
             request.credentials(&endpoint.credentials).timeout(timeout).body_bytes_max(self.answer_bytes_max);
         let late = |_| {
-            (Outcome::unanswered(format!("the service has not answered within {}", Lasting(timeout))), None)
+            (
+                Outcome::unanswered(format!(
+                    "the service has not answered within {}",
+                    ManifestDuration(timeout)
+                )),
+                None,
+            )
         };
         match tokio::time::timeout(timeout, Box::pin(endpoint.client.send(&request))).await.map_err(late)? {
             Ok(response) if self.spec.format != Format::V2Grpc => Ok(response),

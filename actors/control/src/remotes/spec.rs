@@ -12,7 +12,7 @@ use starling_engine::remote::contract::Contract;
 use starling_engine::remote::{RAW_BODIES_SINCE, REMOTES_SINCE};
 
 use super::tensors::ModelAddress;
-use crate::duration::Lasting;
+use crate::duration::ManifestDuration;
 use crate::http::HeaderName;
 use crate::resources::connection::{Address, Tls};
 use crate::resources::document::spec_of;
@@ -50,7 +50,7 @@ pub struct Remote {
     /// The most calls of each node at a time, from 1 to 64. Default: 64.
     concurrency: Option<u32>,
     /// The longest time for one call. Default: `10s`.
-    timeout: Option<Lasting>,
+    timeout: Option<ManifestDuration>,
     /// Whether a call may change something, such as by storing its rows. If not, the service also gets the rows of jobs,
     /// replays and explanations, and batches of requests. Default: true.
     side_effects: Option<bool>,
@@ -174,7 +174,7 @@ impl Kind for Remote {
             return wrong("concurrency", format!("must be from 1 to {CONCURRENCY_MAX}"));
         }
         if self.timeout().is_zero() || self.timeout() > TIMEOUT_MAX {
-            return wrong("timeout", format!("must be from 1ms to {}", Lasting(TIMEOUT_MAX)));
+            return wrong("timeout", format!("must be from 1ms to {}", ManifestDuration(TIMEOUT_MAX)));
         }
         self.tls.as_ref().map_or(Ok(()), Tls::check)
     }
@@ -189,7 +189,7 @@ impl Kind for Remote {
 
     fn summary(&self) -> String {
         let effects = if self.has_side_effects() { "only requests" } else { "no side effects" };
-        format!("for {}, {effects}, within {}", self.model, Lasting(self.timeout()))
+        format!("for {}, {effects}, within {}", self.model, ManifestDuration(self.timeout()))
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use starling_domain::rollouts::spec::{RewardKind, Strategy};
 use starling_domain::rollouts::{RolloutOutcome, RolloutPhase};
 use starling_domain::{Model, NodeId, Ordinal, PartsPerMillion, Rollout};
-use starling_statistics::verdict::{Judgement, Reason, StreakDecision, Verdict};
+use starling_statistics::verdict::{Reason, StreakDecision, TestResult, Verdict};
 
 use super::experiment_analysis::{control_first, mean_interval};
 use super::gates::GateResult;
@@ -76,7 +76,7 @@ pub fn guardrail_verdict(guarded: &GuardrailResult) -> GateVerdict {
     }
 }
 
-fn numbers(judgement: &Judgement, samples_min: u64) -> GateNumbers {
+fn numbers(judgement: &TestResult, samples_min: u64) -> GateNumbers {
     let finite = |bound: f64| bound.is_finite().then_some(bound);
     let samples_needed = match judgement.verdict {
         Verdict::Inconclusive(Reason::TooFew { need, .. }) => need,

@@ -3,7 +3,7 @@
 
 use starling_domain::Model;
 use starling_domain::rollouts::spec::{GateTest, RewardKind};
-use starling_statistics::verdict::{Judgement, Reason, StreakDecision, Verdict};
+use starling_statistics::verdict::{Reason, StreakDecision, TestResult, Verdict};
 
 use super::gates::{GateEffect, GateResult, GateWindow, number};
 use super::guardrails::GuardrailResult;
@@ -37,7 +37,7 @@ struct Finding<'a> {
     version: &'a str,
     /// What the version is compared with.
     baseline: &'a str,
-    judgement: &'a Judgement,
+    judgement: &'a TestResult,
     /// The time that the samples are from, such as ` in the last 5m`; empty for the whole stage.
     period: &'a str,
 }
@@ -248,7 +248,7 @@ mod tests {
         GateResult {
             key: (0, CANDIDATE),
             gate: Gate { window: Millis::from_secs(300), ..gate(test) },
-            judgement: Judgement { verdict, estimate: Some(estimate), interval, threshold, samples: 207 },
+            judgement: TestResult { verdict, estimate: Some(estimate), interval, threshold, samples: 207 },
             settled,
             span: GateWindow::Stage,
             effect: GateEffect::Decides,

@@ -16,8 +16,8 @@ use starling_statistics::bandits::periods::by_period;
 use starling_statistics::confidence::AsymptoticSequence;
 use starling_statistics::experiment::GuardrailSpec;
 use starling_statistics::verdict::{
-    Hysteresis, Judgement, LatencyGate, OrderStatistics, Reason, RequiredEvidence, Rigor, Streak,
-    StreakDecision, Verdict, agreement, error_rate, latency_ratio, rate_difference,
+    Hysteresis, LatencyGate, OrderStatistics, Reason, RequiredEvidence, Streak, StreakDecision, TestResult,
+    TestSettings, Verdict, agreement, error_rate, latency_ratio, rate_difference,
 };
 use starling_statistics::{Alpha, Probability};
 
@@ -39,7 +39,7 @@ pub struct GateResult {
     pub key: GateKey,
     pub gate: Gate,
     /// Verdict of this look, with its numbers.
-    pub judgement: Judgement,
+    pub judgement: TestResult,
     /// Result of the looks in a row.
     pub settled: StreakDecision,
     /// The time that the numbers are from.
@@ -155,23 +155,23 @@ fn has_window(test: &GateTest) -> bool {
 /// against it, or if the leader has seen `only` a part of the last window.
 fn of_which_time(
     gate: &Gate,
-    recent: Judgement,
-    whole: Judgement,
+    recent: TestResult,
+    whole: TestResult,
     only: Option<Duration>,
-) -> (Judgement, GateWindow) {
+) -> (TestResult, GateWindow) {
     match (&recent.verdict, only) {
         (Verdict::Fail, _) | (Verdict::Pass, None) => (recent, GateWindow::Window),
         _ if whole.verdict != Verdict::Pass => (whole, GateWindow::Stage),
         (_, Some(only)) => {
             let verdict = Verdict::Inconclusive(Reason::StillOpen);
-            (Judgement { verdict, ..whole }, GateWindow::NotAllSeen(only))
+            (TestResult { verdict, ..whole }, GateWindow::NotAllSeen(only))
         }
         (_, None) if speaks_against(gate, &recent) => (recent, GateWindow::Window),
         (_, None) => (whole, GateWindow::Stage),
     }
 }
 
-fn speaks_against(gate: &Gate, recent: &Judgement) -> bool {
+fn speaks_against(gate: &Gate, recent: &TestResult) -> bool {
     let is_beyond = |estimate: f64| {
         if wants_more(&gate.test) { estimate < recent.threshold } else { estimate > recent.threshold }
     };
@@ -279,7 +279,7 @@ impl GateInput<'_> {
     /// the gate allows for errors. Refusals under overload and callers that give up are no errors, since they
     /// happen to both versions. But a version that is too slow turns away more. This is clear only if its
     /// weight is not higher than that of the stable one.
-    fn turns_away_more(&self, gate: &Gate) -> Option<Judgement> {
+    fn turns_away_more(&self, gate: &Gate) -> Option<TestResult> {
         let (GateTest::ErrorRate { max } | GateTest::ErrorRateDifference { max }) = gate.test else {
             return None;
         };
@@ -297,7 +297,7 @@ impl GateInput<'_> {
         (difference.verdict == Verdict::Fail).then_some(difference)
     }
 
-    fn judge(&self, gate: &Gate) -> Judgement {
+    fn judge(&self, gate: &Gate) -> TestResult {
         let bar = bar_of(gate);
         match gate.test {
             GateTest::ErrorRate { max } => {
@@ -310,7 +310,7 @@ impl GateInput<'_> {
             GateTest::LatencyRatio { quantile, max_ratio } => {
                 let gate =
                     LatencyGate { quantile: probability(quantile), max_ratio: max_ratio.0 as f64 / 1e6 };
-                self.judge_latency(&gate, &Rigor { demand: RequiredEvidence::Plausible, ..bar })
+                self.judge_latency(&gate, &TestSettings { demand: RequiredEvidence::Plausible, ..bar })
             }
             GateTest::Agreement { min } => {
                 let copies = self.measures.copies.get(&self.version);
@@ -337,7 +337,7 @@ impl GateInput<'_> {
         is_undecided.then(|| found().unwrap_or_default())
     }
 
-    fn judge_latency(&self, gate: &LatencyGate, bar: &Rigor) -> Judgement {
+    fn judge_latency(&self, gate: &LatencyGate, bar: &TestSettings) -> TestResult {
         let nothing = LatencySketch::default();
         if self.is_copied() {
             let copies = self.measures.copies.get(&self.version);
@@ -350,7 +350,7 @@ impl GateInput<'_> {
         latency_ratio(&Sketch(&stable), &Sketch(&own), gate, bar)
     }
 
-    fn judge_reward(&self, max_drop: Micro, bar: &Rigor) -> Judgement {
+    fn judge_reward(&self, max_drop: Micro, bar: &TestSettings) -> TestResult {
         let margin = (max_drop.0 as f64 / 1e6).max(0.0);
         let guardrail =
             GuardrailSpec { metric: metric_of(self.rollout.spec.reward()), margin, alpha: bar.alpha };
@@ -367,14 +367,14 @@ impl GateInput<'_> {
             .map_or_else(|| [self.rollout.stable(), self.version].map(sums), <[_; 2]>::each_ref);
         guardrail
             .judge(stable, own, bar.samples_min, &AsymptoticSequence::DEFAULT)
-            .unwrap_or_else(|error| Judgement::open(-margin, 0, error))
+            .unwrap_or_else(|error| TestResult::open(-margin, 0, error))
     }
 }
 
 /// Requirements for gates on rates and rewards.
-pub(super) fn bar_of(gate: &Gate) -> Rigor {
+pub(super) fn bar_of(gate: &Gate) -> TestSettings {
     let alpha = Alpha::new(share(gate.alpha)).unwrap_or(Alpha::FIVE_PERCENT);
-    Rigor { alpha, samples_min: gate.min_samples, demand: RequiredEvidence::Proven }
+    TestSettings { alpha, samples_min: gate.min_samples, demand: RequiredEvidence::Proven }
 }
 
 /// Returns the number of errors, and that of all requests that tell how well a version does.
@@ -470,7 +470,7 @@ impl GateResult {
 }
 
 /// The numbers of a judgement, for an event.
-pub fn measure_of(what: String, version: Ordinal, judgement: &Judgement, alpha: PartsPerMillion) -> Measure {
+pub fn measure_of(what: String, version: Ordinal, judgement: &TestResult, alpha: PartsPerMillion) -> Measure {
     let bound = |bound: f64| bound.is_finite().then(|| micro(bound));
     Measure {
         what,

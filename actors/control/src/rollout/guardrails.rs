@@ -6,7 +6,7 @@ use starling_domain::rollouts::Measure;
 use starling_domain::rollouts::spec::{self, MaxDrop};
 use starling_statistics::experiment::GuardrailSpec;
 use starling_statistics::sums::ArmSums;
-use starling_statistics::verdict::{Judgement, Verdict};
+use starling_statistics::verdict::{TestResult, Verdict};
 use starling_statistics::{Alpha, Probability};
 
 use super::gates::measure_of;
@@ -19,7 +19,7 @@ pub struct GuardrailResult {
     /// The arm.
     pub version: Ordinal,
     /// Verdict of this look, with its numbers.
-    pub judgement: Judgement,
+    pub judgement: TestResult,
     /// The guardrail passes only if both arms have this many rewards.
     pub min_rewards: u64,
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use starling_domain::rollouts::RolloutSpec;
 use starling_domain::{Event, EventClass, LogIndex, RolloutEvent, RolloutName};
 use starling_raft::cluster_node::EventReader;
-use starling_raft::log::history::{Gap, HistoryError, HistoryPage};
+use starling_raft::log::history::{HistoryError, HistoryGap, HistoryPage};
 
 /// Most events that are read at once.
 const PAGE: usize = 4_096;
@@ -56,7 +56,7 @@ pub(super) async fn past_plan(
 enum Newest {
     Plan(Box<RolloutSpec>),
     /// A plan before the gap may be that of an earlier run.
-    Gap(Gap),
+    Gap(HistoryGap),
     Nothing,
 }
 

@@ -10,7 +10,7 @@ use starling_domain::{Model, NodeId, Rollout, State};
 
 use super::gates::gates_of;
 use super::plan::{AbsentVersions, LostVersions};
-use starling_serving::placement::availability::{Outlook, TrafficChange};
+use starling_serving::placement::availability::{PlacementView, TrafficChange};
 use starling_serving::placement::readiness_view::ReadinessView;
 use starling_serving::routing::routing_table::VersionId;
 
@@ -47,7 +47,7 @@ impl MissingVersions {
         }
         self.noted = Some(at);
         let mut missed = HashMap::new();
-        let outlook = Outlook::new(state, live, view);
+        let outlook = PlacementView::new(state, live, view);
         self.absent.clear();
         if outlook.is_complete() {
             for rollout in state.rollouts.active() {

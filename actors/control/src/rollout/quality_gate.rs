@@ -6,7 +6,7 @@ use starling_domain::{LogTime, Rollout};
 use starling_proto::admin::{QualityComparison, QualityResponse};
 use starling_statistics::quality::Metric;
 use starling_statistics::verdict::{
-    Difference, Evidence, Judgement, LabelAccount, OWN_LABELS_MIN, Obstacle, PairedAdvantage, Reason,
+    Difference, Evidence, LabelAccount, OWN_LABELS_MIN, Obstacle, PairedAdvantage, Reason, TestResult,
     Verdict, evidence,
 };
 use starling_statistics::{Interval, UNITS_MIN};
@@ -194,21 +194,21 @@ pub(super) fn judgement(
     margin: Micro,
     verdict: Option<QualityVerdict>,
     labels: u64,
-) -> Judgement {
+) -> TestResult {
     let Some(QualityVerdict { outcome, labels, advantage, lower, upper, reason, .. }) = verdict else {
-        return Judgement::open(
+        return TestResult::open(
             -whole(margin),
             labels,
             Reason::TooFew { have: labels, need: gate.min_samples },
         );
     };
     if reason == Some(VerdictReason::UndefinedMetric) {
-        return Judgement {
+        return TestResult {
             verdict: Verdict::Fail,
-            ..Judgement::open(-whole(margin), labels, Reason::StillOpen)
+            ..TestResult::open(-whole(margin), labels, Reason::StillOpen)
         };
     }
-    Judgement {
+    TestResult {
         verdict: match outcome {
             QualityOutcome::Passed => Verdict::Pass,
             QualityOutcome::Failed => Verdict::Fail,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use starling_domain::members::NODE_ID_OFFSET;
-use starling_domain::routes::fence::{AWAITED_MAX, Fence, FenceCommand, PendingNode, WhenCutOff, Witnesses};
+use starling_domain::routes::fence::{AWAITED_MAX, Fence, FenceAcks, FenceCommand, PendingNode, WhenCutOff};
 use starling_domain::{LogIndex, Model, ModelName, NodeId, Route, State};
 
 use super::LEASE_OUTLASTED;
@@ -99,7 +99,7 @@ pub fn plan(input: &FenceInput<'_>, seen: &mut FirstSeen) -> FenceSteps {
 }
 
 fn look(input: &FenceInput<'_>, due: Due<'_>, steps: &mut FenceSteps) {
-    let mut witnesses = Witnesses::default();
+    let mut witnesses = FenceAcks::default();
     let mut waits_for = Vec::new();
     let mut again_at = |at: Instant| {
         steps.recheck_at = Some(steps.recheck_at.map_or(at, |known| known.min(at)));

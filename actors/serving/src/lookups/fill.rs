@@ -18,7 +18,7 @@ use starling_tensors::stored_values::InputBuilder;
 
 use super::defaults::{LookupRecord, UsedDefaults};
 use super::fetch::{ADDED_BYTES_MAX, Fetching, Task, Wanted, too_large};
-use super::gaps::{Gap, no_value, push};
+use super::gaps::{MissReason, no_value, push};
 use super::ids::Form;
 use super::tally::Tally;
 use super::{FeatureStores, StoredRow, ValueCounts, ids, overrides};
@@ -313,19 +313,19 @@ impl<'a> Filling<'a> {
                 }
             } else if let Err(gap) = push(&mut column, row, wanted.place, *max_age) {
                 match gap {
-                    Gap::NoRow(_) => {}
-                    Gap::NoField => counts.missing += 1,
-                    Gap::Stale => counts.stale += 1,
-                    Gap::WrongType => counts.wrong_type += 1,
-                    Gap::Failed(_) => has_failed = true,
+                    MissReason::NoRow(_) => {}
+                    MissReason::NoField => counts.missing += 1,
+                    MissReason::Stale => counts.stale += 1,
+                    MissReason::WrongType => counts.wrong_type += 1,
+                    MissReason::Failed(_) => has_failed = true,
                 }
                 let row = (rows.len() > 1).then_some(number + 1);
-                let is_outage = matches!(gap, Gap::Failed(_));
+                let is_outage = matches!(gap, MissReason::Failed(_));
                 let waits = is_outage && self.waits_for_stores;
                 let stays = default.is_none()
                     && wanted.sent.is_some()
                     && !is_outage
-                    && !matches!(gap, Gap::WrongType);
+                    && !matches!(gap, MissReason::WrongType);
                 let mut is_filled = || match default {
                     Some(default) => column.push(default),
                     None => (*defaults_to_gap || stays) && column.push_gap(),

@@ -10,7 +10,7 @@ use super::{StoredRow, StoredValue};
 use crate::request_schema::bindings::BoundLookup;
 
 /// The reason why a row has no usable value for an input.
-pub(super) enum Gap<'a> {
+pub(super) enum MissReason<'a> {
     NoRow(&'static str),
     NoField,
     Stale,
@@ -24,17 +24,17 @@ pub(super) fn push<'a>(
     row: &'a StoredRow,
     place: usize,
     max_age: Option<Duration>,
-) -> Result<(), Gap<'a>> {
+) -> Result<(), MissReason<'a>> {
     let StoredValue { text, updated } = match row {
-        StoredRow::Found(values) => values.get(place).and_then(Option::as_ref).ok_or(Gap::NoField)?,
-        StoredRow::Missing(why) => return Err(Gap::NoRow(why)),
-        StoredRow::Failed(why) => return Err(Gap::Failed(why)),
+        StoredRow::Found(values) => values.get(place).and_then(Option::as_ref).ok_or(MissReason::NoField)?,
+        StoredRow::Missing(why) => return Err(MissReason::NoRow(why)),
+        StoredRow::Failed(why) => return Err(MissReason::Failed(why)),
     };
     let age = |updated: SystemTime| updated.elapsed().unwrap_or_default();
     if max_age.is_some_and(|max_age| updated.is_none_or(|updated| age(updated) > max_age)) {
-        return Err(Gap::Stale);
+        return Err(MissReason::Stale);
     }
-    column.push(text).then_some(()).ok_or(Gap::WrongType)
+    column.push(text).then_some(()).ok_or(MissReason::WrongType)
 }
 
 /// The error contains neither the id nor a stored value. Only a failure of the store is worth a retry.
@@ -42,18 +42,18 @@ pub(super) fn no_value(
     lookup: &BoundLookup,
     wanted: &Wanted<'_>,
     row: Option<usize>,
-    gap: &Gap<'_>,
+    gap: &MissReason<'_>,
     expected: &str,
     waits: bool,
 ) -> InferError {
     let input = &wanted.binding.name;
     let field = &lookup.fields[wanted.place];
     let why = match gap {
-        Gap::NoRow(why) => (*why).to_owned(),
-        Gap::NoField => format!("the field '{field}' has no value"),
-        Gap::Stale => format!("the field '{field}' is older than `maxAge`, or has no timestamp"),
-        Gap::WrongType => format!("the field '{field}' cannot be read as {expected}"),
-        Gap::Failed(why) => format!("the store failed ({why})"),
+        MissReason::NoRow(why) => (*why).to_owned(),
+        MissReason::NoField => format!("the field '{field}' has no value"),
+        MissReason::Stale => format!("the field '{field}' is older than `maxAge`, or has no timestamp"),
+        MissReason::WrongType => format!("the field '{field}' cannot be read as {expected}"),
+        MissReason::Failed(why) => format!("the store failed ({why})"),
     };
     let row = row.map(|row| format!(", row {row}")).unwrap_or_default();
     let default = match wanted.binding.default {
@@ -65,7 +65,7 @@ pub(super) fn no_value(
     };
     let text = format!("lookup '{}'{row}: {why}, and {default}", lookup.name);
     match gap {
-        Gap::Failed(_) => InferError::Unavailable(text),
+        MissReason::Failed(_) => InferError::Unavailable(text),
         _ => InferError::InvalidArgument(text),
     }
 }

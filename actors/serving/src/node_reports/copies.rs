@@ -19,7 +19,7 @@ use tonic::{Code, Status};
 
 use super::{ASK_AGAIN, NodeReports, REPORT_TIMEOUT};
 use crate::traffic::cluster_store::CountsFile;
-use crate::traffic::holder::{Holder, NewerTerm, Position, Whole};
+use crate::traffic::holder::{Holder, NewerTerm, Position, SnapshotAssembler};
 
 const COUNTS_FILE: &str = "counts";
 /// Longest time that a new leader waits for the positions of live nodes.
@@ -208,7 +208,7 @@ impl NodeReports {
         let mut client = PeerInferenceClient::new(channel).max_decoding_message_size(usize::MAX);
         let parts = timeout(PART_TIMEOUT, client.fetch_counts(FetchCountsRequest {})).await.map_err(late)?;
         let mut parts = parts?.into_inner();
-        let mut whole = Whole::default();
+        let mut whole = SnapshotAssembler::default();
         let began = Instant::now();
         while let Some(part) = timeout(PART_TIMEOUT, parts.message()).await.map_err(late)?? {
             whole.add(&part);

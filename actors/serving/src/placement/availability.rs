@@ -82,7 +82,7 @@ pub fn coming_weight(route: &Route, ordinal: Ordinal) -> u32 {
 }
 
 /// The cluster at one moment. Make it once for many questions.
-pub struct Outlook<'a> {
+pub struct PlacementView<'a> {
     pub state: &'a State,
     live: &'a BTreeSet<NodeId>,
     view: &'a ReadinessView,
@@ -97,7 +97,7 @@ struct Room {
     residents: Vec<(VersionId, Footprint)>,
 }
 
-impl<'a> Outlook<'a> {
+impl<'a> PlacementView<'a> {
     pub fn new(state: &'a State, live: &'a BTreeSet<NodeId>, view: &'a ReadinessView) -> Self {
         Self { state, live, view, reports: &[], placement: OnceCell::new(), rooms: OnceCell::new() }
     }

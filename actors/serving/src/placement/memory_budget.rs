@@ -6,7 +6,7 @@ use starling_domain::{FeatureLevel, Ordinal};
 use tokio::time::Instant;
 
 use super::footprint::{Footprint, Residents};
-use super::rank::Turn;
+use super::rank::MemoryPriority;
 use crate::routing::routing_table::VersionId;
 
 /// Feature level from which nodes tell each other which versions their requests wait for. Without that, a version
@@ -64,8 +64,8 @@ impl MemoryUse {
 pub(super) fn claim(
     budget: u64,
     mut residents: Residents,
-    mut waiting: Vec<(Turn, Footprint)>,
-    (turn, footprint): (Turn, Footprint),
+    mut waiting: Vec<(MemoryPriority, Footprint)>,
+    (turn, footprint): (MemoryPriority, Footprint),
 ) -> Result<(), u64> {
     waiting.retain(|(other, _)| *other < turn);
     waiting.sort_unstable_by_key(|(turn, _)| *turn);

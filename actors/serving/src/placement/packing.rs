@@ -8,7 +8,7 @@ use starling_domain::{Model, ModelName, Models, NodeId, Ordinal, Phase, State, V
 
 use super::footprint::{Footprint, Residents, footprint};
 use super::placement_plan::routed_and_newest;
-use super::rank::{Rank, Turn, has_ranks, rank, turns};
+use super::rank::{MemoryPriority, Rank, has_ranks, rank, turns};
 use crate::routing::idle_time::is_outdated;
 use crate::routing::routing_table::VersionId;
 
@@ -80,7 +80,7 @@ fn bytes_for_everything(state: &State) -> u64 {
 
 /// A version that is to be placed.
 struct Claim<'a> {
-    turn: Turn,
+    turn: MemoryPriority,
     model: &'a Model,
     version: &'a Version,
     footprint: Footprint,

@@ -18,7 +18,7 @@ use starling_domain::{Model, ModelName, NodeId, Ordinal, Phase, State, Version};
 use starling_engine::VersionKey;
 
 use super::nodes::PlacementNodes;
-use super::rank::{Turn, rank, turns};
+use super::rank::{MemoryPriority, rank, turns};
 use super::readiness_view::ReadinessView;
 pub use crate::routing::idle_time::has_traffic;
 use crate::routing::idle_time::{VERSIONS_KEPT_WARM_MAX, idle_time, is_outdated, may_be_loaded};
@@ -72,7 +72,7 @@ pub struct LoadOrder {
     /// The version as it stands in the log.
     pub version: Arc<Version>,
     pub urgency: Urgency,
-    pub turn: Turn,
+    pub turn: MemoryPriority,
     /// Whether a Python model may run with other packages if those that its files ask for fail.
     pub may_fall_back: bool,
 }
@@ -185,7 +185,8 @@ fn plan_wanted(
     let ordinals = wanted_versions(input.state, model, input.view);
     let by_age = ordinals.iter().collect::<BTreeSet<_>>().into_iter().filter_map(|it| model.versions.get(it));
     let turns = turns(model, by_age.map(|version| (rank(input.state, model, version), &**version)));
-    let turns: BTreeMap<Ordinal, Turn> = turns.map(|(turn, version)| (version.ordinal, turn)).collect();
+    let turns: BTreeMap<Ordinal, MemoryPriority> =
+        turns.map(|(turn, version)| (version.ordinal, turn)).collect();
     for &ordinal in &ordinals {
         let Some((version, &turn)) = model.versions.get(&ordinal).zip(turns.get(&ordinal)) else { continue };
         let id = VersionId { model_id: model.id, ordinal };

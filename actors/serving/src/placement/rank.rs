@@ -24,7 +24,7 @@ pub(super) enum Rank {
 /// The order in which versions get memory. The oldest version of each model comes before the second of any, so that a
 /// retrained model does not drive others away.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Turn {
+pub struct MemoryPriority {
     pub(super) rank: Rank,
     /// A model that every node loads has no choice, and so comes first.
     has_choice: bool,
@@ -66,11 +66,11 @@ pub(super) fn rank(state: &State, model: &Model, version: &Version) -> Rank {
 pub(super) fn turns<'a>(
     model: &Model,
     ranked: impl Iterator<Item = (Rank, &'a Version)>,
-) -> impl Iterator<Item = (Turn, &'a Version)> {
+) -> impl Iterator<Item = (MemoryPriority, &'a Version)> {
     let mut older = [0; Rank::Spare as usize + 1];
     ranked.map(move |(rank, version)| {
         let age = older[rank as usize];
         older[rank as usize] += 1;
-        (Turn { rank, has_choice: model.replicas > 0, age, model_id: model.id }, version)
+        (MemoryPriority { rank, has_choice: model.replicas > 0, age, model_id: model.id }, version)
     })
 }

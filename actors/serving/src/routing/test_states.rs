@@ -11,7 +11,7 @@ use starling_domain::rollouts::spec::{
     Arm, Bandit, BanditPolicy, CanaryStep, Correction, Experiment, Millis, Pause, Reward, RewardKind,
     RolloutSpec, Strategy, Validation,
 };
-use starling_domain::routes::fence::{FenceCommand, WhenCutOff, Witnesses};
+use starling_domain::routes::fence::{FenceAcks, FenceCommand, WhenCutOff};
 use starling_domain::routes::rules::Rule;
 use starling_domain::routes::shadows::{Agreement, Comparison, Shadow};
 use starling_domain::{
@@ -152,7 +152,7 @@ impl TestState {
     pub(crate) fn settle(&mut self, model: &str) {
         let at = self.state.routes.get(model).unwrap().newest_change();
         let model = model.parse().unwrap();
-        let witnesses = Witnesses::default();
+        let witnesses = FenceAcks::default();
         self.apply(Command::Route(RouteCommand::Fence(FenceCommand::Settle { model, at, witnesses })));
     }
 

@@ -14,7 +14,7 @@ use starling_proto::peer::CountsPart;
 use starling_raft::atomic_file;
 use starling_timing::as_millis;
 
-use super::holder::{Holder, Position, Whole};
+use super::holder::{Holder, Position, SnapshotAssembler};
 
 /// The file is rewritten when it has doubled, and is at least this large.
 const REWRITE_BYTES_MIN: u64 = 1 << 20;
@@ -128,7 +128,7 @@ fn read(mut file: impl Read, cluster_id: &str, wall: Duration, now: Instant) -> 
     let mut parts = std::iter::from_fn(|| next_part(&mut file));
     let first = parts.next()?;
     let count = first.head.as_ref().filter(|head| head.cluster_id == cluster_id)?.parts;
-    let mut whole = Whole::default();
+    let mut whole = SnapshotAssembler::default();
     whole.add(&first);
     parts.by_ref().take(usize::try_from(count).ok()?).for_each(|part| whole.add(&part));
     let mut holder = whole.finish(now)?;

@@ -60,7 +60,7 @@ pub struct ClusterTraffic {
 
 /// A report is older or repeated, or has only the changes since one that is not the newest here.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct NoNews;
+pub(super) struct StaleReport;
 
 impl ClusterTraffic {
     /// Applies a report without regard to time. Returns false, and changes nothing, if it is no news.
@@ -74,12 +74,12 @@ impl ClusterTraffic {
         &mut self,
         report: &NodeReport,
         now: Duration,
-    ) -> Result<Option<CountsUpdate>, NoNews> {
+    ) -> Result<Option<CountsUpdate>, StaleReport> {
         let known = self.by_node.get(&NodeId::new(report.node_id));
         let newest = known.map_or((0, 0), |known| (known.boot, known.sequence));
         let lacks_base = report.changes_since > 0 && (report.boot, report.changes_since) != newest;
         if lacks_base || (report.boot, report.sequence) <= newest {
-            return Err(NoNews);
+            return Err(StaleReport);
         }
         let base = known.filter(|known| known.boot == report.boot);
         let before = base.map(|base| base.ledgers.clone()).unwrap_or_default();

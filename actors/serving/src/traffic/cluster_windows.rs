@@ -10,7 +10,7 @@ use starling_proto::peer::node_report::ClusterWindow;
 use starling_proto::peer::node_report::cluster_window::Node;
 use starling_timing::as_millis;
 
-use super::tiers::{Piece, Tiers};
+use super::tiers::{Tiers, TimeBucket};
 use super::windows::{ByVersion, WindowCounts, from_wire, to_wire, window_to_wire};
 use crate::routing::routing_table::VersionId;
 
@@ -97,11 +97,11 @@ impl ClusterWindows {
         let first = Duration::from_millis(interval.first_ms);
         if interval.nodes.is_empty() {
             let counts = interval.versions.iter().map(from_wire).collect();
-            self.by_version.restore(interval.tier, Piece { first, counts });
+            self.by_version.restore(interval.tier, TimeBucket { first, counts });
         } else {
             let of_node = |node: &Node| Some((NodeId::new(node.node_id), from_wire(node.counts.as_ref()?).1));
             let counts = interval.nodes.iter().filter_map(of_node).collect();
-            self.by_node.restore(interval.tier, Piece { first, counts });
+            self.by_node.restore(interval.tier, TimeBucket { first, counts });
         }
     }
 }

@@ -62,13 +62,13 @@ pub(crate) struct Holder {
 
 /// Collects the messages of [`Holder::whole`].
 #[derive(Debug, Default)]
-pub(crate) struct Whole {
+pub(crate) struct SnapshotAssembler {
     traffic: ClusterTraffic,
     head: Option<(Head, Duration)>,
     parts: u64,
 }
 
-impl Whole {
+impl SnapshotAssembler {
     pub(crate) fn add(&mut self, part: &CountsPart) {
         self.traffic.restore(part);
         match &part.head {

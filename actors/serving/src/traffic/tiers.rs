@@ -19,11 +19,11 @@ struct Tier<K> {
     every: Duration,
     kept: Duration,
     latency_kept: Duration,
-    pieces: BTreeMap<Duration, Arc<Piece<K>>>,
+    pieces: BTreeMap<Duration, Arc<TimeBucket<K>>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Piece<K> {
+pub(super) struct TimeBucket<K> {
     /// The earliest time for which something was added.
     pub first: Duration,
     pub counts: BTreeMap<K, WindowCounts>,
@@ -82,7 +82,7 @@ impl<K: Ord + Copy> Tiers<K> {
     }
 
     /// All pieces, each with the number of its tier.
-    pub(super) fn pieces(&self) -> Vec<(u32, Arc<Piece<K>>)> {
+    pub(super) fn pieces(&self) -> Vec<(u32, Arc<TimeBucket<K>>)> {
         let of_tiers = (0..).zip(&self.0);
         of_tiers
             .flat_map(|(number, tier)| tier.pieces.values().map(move |piece| (number, Arc::clone(piece))))
@@ -90,7 +90,7 @@ impl<K: Ord + Copy> Tiers<K> {
     }
 
     /// Puts back one of [`Self::pieces`].
-    pub(super) fn restore(&mut self, tier: u32, piece: Piece<K>) {
+    pub(super) fn restore(&mut self, tier: u32, piece: TimeBucket<K>) {
         if let Some(tier) = self.0.get_mut(tier as usize) {
             tier.pieces.insert(tier.start_of(piece.first), Arc::new(piece));
         }
@@ -115,7 +115,7 @@ impl<K: Ord + Copy> Tier<K> {
         let piece = self
             .pieces
             .entry(start)
-            .or_insert_with(|| Arc::new(Piece { first: at, counts: BTreeMap::new() }));
+            .or_insert_with(|| Arc::new(TimeBucket { first: at, counts: BTreeMap::new() }));
         let piece = Arc::make_mut(piece);
         piece.first = piece.first.min(at);
         for (key, counts) in came {

@@ -24,7 +24,7 @@ use crate::scheduling::run_cost::TimingScope;
 use crate::scheduling::run_slot::RunSlot;
 use crate::timed_response::TimedResponse;
 
-pub(crate) struct Lane {
+pub(crate) struct LocalInstance {
     pub(super) queue: RequestQueue,
     pub(super) slot: RunSlot,
     /// `None` while a broken session is being replaced, or once the lane is closed.
@@ -43,7 +43,7 @@ enum Turn {
     Over,
 }
 
-impl Lane {
+impl LocalInstance {
     pub(super) fn new(rules: QueueRules, session: ModelSession) -> ort::Result<Self> {
         Ok(Self {
             queue: RequestQueue::new(rules),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use starling_engine::InferError;
 use starling_engine::session::ModelSession;
 
-use super::lane::Lane;
+use super::lane::LocalInstance;
 use super::served_version::ServedVersion;
 use crate::scheduling::local::core;
 use crate::scheduling::queue::{Arrival, QueueRules};
@@ -25,10 +25,10 @@ const SLOW_RUNS_MAX: u32 = 5;
 /// a run delays the copies for other shadows.
 const COPY_RUN_TIME_MAX: Duration = Duration::from_millis(if cfg!(test) { 100 } else { 2_000 });
 
-pub(crate) struct Lanes {
+pub(crate) struct LocalInstances {
     /// One lane for each core, and perhaps one more for the copier. The copier's thread yields to the cores,
     /// so its times say nothing about the speed of the version.
-    lanes: Vec<Lane>,
+    lanes: Vec<LocalInstance>,
     cores: usize,
     /// Dedicated instances run all requests from now on.
     closed: AtomicBool,
@@ -64,7 +64,7 @@ impl SlowRuns {
     }
 }
 
-impl Lanes {
+impl LocalInstances {
     /// Takes one session for each of the `cores`, and perhaps one more for the copier. With `may_be_slow`,
     /// runs stay on the cores up to `max_run_time`.
     pub(crate) fn new(
@@ -73,7 +73,7 @@ impl Lanes {
         cores: usize,
         may_be_slow: bool,
     ) -> ort::Result<Self> {
-        let lane = |session| Lane::new(rules.clone(), session);
+        let lane = |session| LocalInstance::new(rules.clone(), session);
         Ok(Self {
             lanes: sessions.into_iter().map(lane).collect::<ort::Result<_>>()?,
             cores,
@@ -86,7 +86,7 @@ impl Lanes {
 
     /// The lane of the calling core, if the thread is one, and the counter for its slow runs, which the
     /// copier lacks.
-    fn here(&self) -> Option<(&Lane, Option<&SlowRuns>)> {
+    fn here(&self) -> Option<(&LocalInstance, Option<&SlowRuns>)> {
         if self.closed.load(Relaxed) {
             return None;
         }
@@ -112,7 +112,7 @@ impl Lanes {
     }
 
     /// Sets the callback for a request that finds the lanes unwatched. It must soon lead to a call of
-    /// [`Lanes::watch`]. Only the first callback is kept.
+    /// [`LocalInstances::watch`]. Only the first callback is kept.
     pub(crate) fn on_use(&self, call: impl Fn() + Send + Sync + 'static) {
         self.watch_signal.on_use(call);
     }
@@ -134,7 +134,8 @@ impl Lanes {
             self.close(version, "its runs are far slower than those that were measured when it was loaded");
             return Vec::new();
         }
-        let without_session = |lane: &Lane| lane.session.try_lock().is_some_and(|place| place.is_none());
+        let without_session =
+            |lane: &LocalInstance| lane.session.try_lock().is_some_and(|place| place.is_none());
         let broken: Vec<usize> =
             (0..self.cores).filter(|index| without_session(&self.lanes[*index])).collect();
         let ever_broken = self.broken_sessions.fetch_add(broken.len() as u32, SeqCst) + broken.len() as u32;
@@ -148,7 +149,7 @@ impl Lanes {
     /// Runs even if the lanes are closed, because several cores may have been in such a run.
     fn end_long_runs(&self, version: &ServedVersion) {
         let max_run_time = version.plan.max_run_time();
-        let is_over = |lane: &Lane, limit| lane.slot.running_for().is_some_and(|time| time > limit);
+        let is_over = |lane: &LocalInstance, limit| lane.slot.running_for().is_some_and(|time| time > limit);
         let (cores, copier) = self.lanes.split_at(self.cores.min(self.lanes.len()));
         // The copier's thread yields to others, so any of its runs may take long. Dedicated instances do not
         // yield: they run these copies again, and all later ones, and can measure them.
@@ -210,7 +211,7 @@ impl Lanes {
 
     /// Whether any lane has a request inside.
     pub(crate) fn are_busy(&self) -> bool {
-        self.lanes.iter().any(Lane::is_busy)
+        self.lanes.iter().any(LocalInstance::is_busy)
     }
 
     /// Answers all waiting and all later requests with the reason.
@@ -226,7 +227,8 @@ impl Lanes {
 
     #[cfg(test)]
     pub(crate) fn sessions(&self) -> usize {
-        let has_session = |lane: &&Lane| lane.session.try_lock().is_some_and(|place| place.is_some());
+        let has_session =
+            |lane: &&LocalInstance| lane.session.try_lock().is_some_and(|place| place.is_some());
         self.lanes.iter().take(self.cores).filter(has_session).count()
     }
 }

@@ -16,7 +16,7 @@ use starling_engine::tensor::check::CheckedRequest;
 use starling_engine::{batching::declared_batching, onnx::category_rows};
 
 use super::crashes::CrashSuspect;
-use super::lanes::Lanes;
+use super::lanes::LocalInstances;
 use super::served_version::{INSTANCES_MAX, Unbatched, VersionPlan};
 use super::warm_up::{warm_up, warm_up_another};
 use crate::scheduling::local::{Mode, ModeInput, choose};
@@ -29,7 +29,7 @@ pub(super) struct Opened {
     pub device: Device,
     pub max_batch: usize,
     pub run_cost: Option<RunCost>,
-    pub lanes: Option<Lanes>,
+    pub lanes: Option<LocalInstances>,
     pub one_row: Option<Duration>,
     /// A row with categories that the model knows, for a version without a sample.
     pub example: Option<Arc<CheckedRequest>>,
@@ -161,7 +161,11 @@ fn local_session(plan: &VersionPlan, session: &ModelSession, device: Device) -> 
     (options == SessionOptions::INSPECTION).then(|| session.another()).flatten()
 }
 
-fn open_lanes(plan: &VersionPlan, shared: Option<ModelSession>, max_batch: usize) -> Result<Lanes, String> {
+fn open_lanes(
+    plan: &VersionPlan,
+    shared: Option<ModelSession>,
+    max_batch: usize,
+) -> Result<LocalInstances, String> {
     let one_more = |_| match shared.as_ref().and_then(ModelSession::another) {
         Some(session) => Ok(session),
         None => open_for_lane(plan, max_batch),
@@ -170,7 +174,7 @@ fn open_lanes(plan: &VersionPlan, shared: Option<ModelSession>, max_batch: usize
     let for_copies = usize::from(shared.is_some());
     let sessions = (0..plan.cores + for_copies).map(one_more).collect::<Result<_, _>>()?;
     let may_be_slow = plan.settings.mode == InstanceMode::Local;
-    Lanes::new(&plan.queue_rules(1, max_batch), sessions, plan.cores, may_be_slow)
+    LocalInstances::new(&plan.queue_rules(1, max_batch), sessions, plan.cores, may_be_slow)
         .map_err(|error| error.to_string())
 }
 

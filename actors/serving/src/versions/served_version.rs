@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::{Duration, Instant};
 
-use super::lanes::Lanes;
+use super::lanes::LocalInstances;
 use crate::context::RunContext;
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
@@ -255,7 +255,7 @@ pub(crate) struct ServedVersion {
     /// Queue of the dedicated instances. Local instances have queues of their own.
     pub queue: RequestQueue,
     /// Set if the version runs on the cores of the data plane.
-    pub lanes: Option<Lanes>,
+    pub lanes: Option<LocalInstances>,
     /// The batch size of the settings, or else the one that was measured at load.
     pub max_batch: usize,
     /// Set if runs may have more rows than `max_batch`.
@@ -288,7 +288,7 @@ impl ServedVersion {
         run_cost: Option<RunCost>,
         max_batch_bytes: Option<usize>,
         metrics: VersionMetrics,
-        lanes: Option<Lanes>,
+        lanes: Option<LocalInstances>,
     ) -> Self {
         let effective = Signature { batchable: plan.batching(), ..plan.signature.native().into_owned() };
         let liveness = VersionLiveness::new(&effective, plan.max_run_time()).with_probes(plan.takes_probes);

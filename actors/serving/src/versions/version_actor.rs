@@ -16,7 +16,7 @@ use super::golden_requests;
 use super::host::LoadedVersion;
 use super::instance::{InstanceActor, InstanceArguments, InstanceExit, InstanceLife, InstanceMessage};
 use super::instance_failures::DeviceFailures;
-use super::lanes::Lanes;
+use super::lanes::LocalInstances;
 use super::opening::{Opened, kind_of, open_for_lane, open_on_any};
 use super::served_version::{ServedVersion, VersionPlan};
 use super::supervisor::SupervisorMessage;
@@ -354,7 +354,7 @@ impl VersionState {
         }
         // The instances have to stay, because requests that the lanes cannot run themselves still come to the
         // queue. So do the parts of a large request, one after the other.
-        if version.in_flight() > 0 || version.lanes.as_ref().is_some_and(Lanes::are_busy) {
+        if version.in_flight() > 0 || version.lanes.as_ref().is_some_and(LocalInstances::are_busy) {
             myself.send_after(DRAIN_LOOK_AGAIN, || VersionMessage::Drain(None));
             return;
         }

@@ -27,7 +27,7 @@ pub(super) const STATE_NEWEST: u16 = 24;
 
 /// For each number behind a step: the limit with which it was compared, and the probability that such a verdict
 /// is wrong.
-type HeldAgainst = Vec<(Option<Micro>, Option<PartsPerMillion>)>;
+type Thresholds = Vec<(Option<Micro>, Option<PartsPerMillion>)>;
 
 /// The fields that version 1 of a plan lacks.
 #[derive(Encode, Decode)]
@@ -41,11 +41,11 @@ pub(super) struct SpecAdditions {
 
 /// The parts of a rollout that [`Rollout`] itself does not store.
 #[derive(Encode, Decode)]
-struct MoreOfRollout {
+struct RolloutAdditions {
     name: RolloutName,
     spec: Option<SpecAdditions>,
     quarantined: BTreeSet<Ordinal>,
-    held_against: HeldAgainst,
+    held_against: Thresholds,
     /// Rewards for guardrails, with the index of the metric.
     cells: Vec<(u8, RewardCell, RewardTotals)>,
 }
@@ -84,7 +84,7 @@ impl<V> Extended for RolloutSpec<V> {
         (!self.fits_feature_level_4()).then(|| SpecAdditions::new(self))
     }
 
-    fn grown(mut self, more: Option<SpecAdditions>) -> Self {
+    fn with_additions(mut self, more: Option<SpecAdditions>) -> Self {
         let Some(SpecAdditions { windows, missing, expected_loss, guardrails }) = more else {
             if let Strategy::Bandit(bandit) = &mut self.strategy
                 && let Some(stop) = &mut bandit.stop
@@ -130,7 +130,7 @@ impl<V> Extended for RolloutSpec<V> {
     }
 
     fn with_parts(self, found: &mut PartReader<'_>) -> Result<Self, CodecError> {
-        let mut spec = self.grown(found.part_since(2)?);
+        let mut spec = self.with_additions(found.part_since(2)?);
         spec.description = found.part_since(3)?.unwrap_or_default();
         spec.new_inputs = found.part_since(4)?.unwrap_or_default();
         set_missing_of_guardrails(&mut spec, found.part_since(5)?.unwrap_or_default());
@@ -160,8 +160,8 @@ impl<T: Extended> Extended for Box<T> {
         T::more(self)
     }
 
-    fn grown(self, more: Option<T::More>) -> Self {
-        Self::new(T::grown(*self, more))
+    fn with_additions(self, more: Option<T::More>) -> Self {
+        Self::new(T::with_additions(*self, more))
     }
 
     fn parts(&self) -> Vec<Vec<u8>> {
@@ -174,14 +174,14 @@ impl<T: Extended> Extended for Box<T> {
 }
 
 impl Extended for Vec<Measure> {
-    type More = HeldAgainst;
+    type More = Thresholds;
 
-    fn more(&self) -> Option<HeldAgainst> {
+    fn more(&self) -> Option<Thresholds> {
         let is_plain = self.iter().all(Measure::fits_feature_level_4);
         (!is_plain).then(|| self.iter().map(|measure| (measure.threshold, measure.alpha)).collect())
     }
 
-    fn grown(mut self, more: Option<HeldAgainst>) -> Self {
+    fn with_additions(mut self, more: Option<Thresholds>) -> Self {
         for (measure, (threshold, alpha)) in self.iter_mut().zip(more.unwrap_or_default()) {
             measure.threshold = threshold;
             measure.alpha = alpha;
@@ -191,14 +191,14 @@ impl Extended for Vec<Measure> {
 }
 
 impl Extended for StepHeader {
-    type More = HeldAgainst;
+    type More = Thresholds;
 
-    fn more(&self) -> Option<HeldAgainst> {
+    fn more(&self) -> Option<Thresholds> {
         self.evidence.more()
     }
 
-    fn grown(self, more: Option<HeldAgainst>) -> Self {
-        Self { evidence: self.evidence.grown(more), ..self }
+    fn with_additions(self, more: Option<Thresholds>) -> Self {
+        Self { evidence: self.evidence.with_additions(more), ..self }
     }
 }
 
@@ -211,7 +211,7 @@ impl Extended for QualityVerdict {
         self.reason
     }
 
-    fn grown(self, reason: Option<VerdictReason>) -> Self {
+    fn with_additions(self, reason: Option<VerdictReason>) -> Self {
         Self { reason, ..self }
     }
 }
@@ -225,7 +225,7 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
     let rollouts: Vec<_> = state.rollouts.iter().collect();
     let marks: Vec<_> = state.rollouts.feedback_marks().collect();
     let retired: Vec<_> = state.models.iter().flat_map(|model| retired(model)).collect();
-    let more: Vec<_> = state.rollouts.iter().filter_map(|rollout| MoreOfRollout::new(rollout)).collect();
+    let more: Vec<_> = state.rollouts.iter().filter_map(|rollout| RolloutAdditions::new(rollout)).collect();
     let credited: Vec<_> = state.rollouts.credited().collect();
     let newest_delta = state.rollouts.newest_delta();
     let fences: Vec<_> =
@@ -308,7 +308,7 @@ pub(super) fn add_parts(state: &mut State, found: &mut PartReader<'_>) -> Result
     }
     if found.version >= 4 {
         for mut rollout in found.next_of_state::<Vec<Rollout>>()? {
-            rollout.spec = rollout.spec.grown(None);
+            rollout.spec = rollout.spec.with_additions(None);
             state.rollouts.insert(rollout);
         }
         for (node, mark) in found.next_of_state::<Vec<_>>()? {
@@ -319,7 +319,7 @@ pub(super) fn add_parts(state: &mut State, found: &mut PartReader<'_>) -> Result
         for (model, ordinal) in found.next_of_state::<Vec<(ModelName, Ordinal)>>()? {
             state.models.retire_version(&model, ordinal);
         }
-        for more in found.next_of_state::<Vec<MoreOfRollout>>()? {
+        for more in found.next_of_state::<Vec<RolloutAdditions>>()? {
             let name = more.name.clone();
             change_rollout(state, &name, |rollout| more.add_to(rollout))?;
         }
@@ -507,7 +507,7 @@ fn matrices(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, &NamedM
     versions.filter_map(|version| Some((&model.name, version.ordinal, version.signature.matrix.as_ref()?)))
 }
 
-impl MoreOfRollout {
+impl RolloutAdditions {
     /// `None` if there is nothing to add.
     fn new(live: &Rollout) -> Option<Self> {
         let cells = live.learning.cells().filter(|(cell, _)| cell.metric != PRIMARY);
@@ -523,9 +523,9 @@ impl MoreOfRollout {
     }
 
     fn add_to(self, live: &mut Rollout) {
-        live.spec = live.spec.clone().grown(self.spec);
+        live.spec = live.spec.clone().with_additions(self.spec);
         live.quarantined = self.quarantined;
-        live.evidence = std::mem::take(&mut live.evidence).grown(Some(self.held_against));
+        live.evidence = std::mem::take(&mut live.evidence).with_additions(Some(self.held_against));
         for (metric, cell, totals) in self.cells {
             live.learning.restore(RewardCell { metric, ..cell }, totals);
         }

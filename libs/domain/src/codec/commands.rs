@@ -146,7 +146,7 @@ numbered! {
         }
         (0x070f, 1) => {
             let (step, more, arms): (StepHeader, _, _) = found.next()?;
-            Some(Self::Quarantine { step: step.grown(Some(more)), arms })
+            Some(Self::Quarantine { step: step.with_additions(Some(more)), arms })
         }
     }
 }

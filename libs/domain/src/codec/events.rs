@@ -127,7 +127,7 @@ numbered! {
         }
         (0x870c, 1) => {
             let (name, arms, weights, why, evidence): (_, _, _, _, Vec<Measure>) = found.next()?;
-            let evidence = evidence.grown(Some(found.next()?));
+            let evidence = evidence.with_additions(Some(found.next()?));
             Some(Self::RolloutArmsQuarantined { name, arms, weights, why, evidence })
         }
     }

@@ -73,7 +73,7 @@ pub(super) trait Extended: Sized {
     fn more(&self) -> Option<Self::More>;
 
     /// Sets the fields that version 1 lacks. `None` stands for their defaults.
-    fn grown(self, more: Option<Self::More>) -> Self;
+    fn with_additions(self, more: Option<Self::More>) -> Self;
 
     /// Returns the parts of version 2 and later, up to the oldest version that can hold the whole value.
     fn parts(&self) -> Vec<Vec<u8>> {
@@ -82,7 +82,7 @@ pub(super) trait Extended: Sized {
 
     /// Reads the parts of version 2 and later.
     fn with_parts(self, found: &mut PartReader<'_>) -> Result<Self, CodecError> {
-        Ok(self.grown(found.part_since(2)?))
+        Ok(self.with_additions(found.part_since(2)?))
     }
 }
 

@@ -64,7 +64,7 @@ pub struct PendingNode {
 /// Nodes whose state allowed a step. Every member is in one of the two lists.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Witnesses {
+pub struct FenceAcks {
     /// Nodes that have confirmed the change.
     pub acknowledged: Vec<NodeId>,
     /// Nodes whose lease has run out, so that they do what the fence says.
@@ -84,14 +84,14 @@ pub enum FenceCommand {
         model: ModelName,
         /// Log index of the entry that brought the weights.
         prepared_at: LogIndex,
-        witnesses: Witnesses,
+        witnesses: FenceAcks,
     },
     /// Sent by the controller when no node applies anything older than the newest change.
     Settle {
         model: ModelName,
         /// Log index of the newest change.
         at: LogIndex,
-        witnesses: Witnesses,
+        witnesses: FenceAcks,
     },
     /// Sent by the controller when the next step has to wait.
     Delay {
@@ -121,14 +121,14 @@ pub enum FenceEvent {
         model: ModelName,
         /// Weights in order of ordinal, without zeroes.
         weights: Weights,
-        witnesses: Witnesses,
+        witnesses: FenceAcks,
     },
     /// No node applies anything older than the entry `at` any more.
     RouteSettled {
         model: ModelName,
         /// Log index of the newest change of the route or its fence.
         at: LogIndex,
-        witnesses: Witnesses,
+        witnesses: FenceAcks,
     },
     RouteDelayed {
         model: ModelName,

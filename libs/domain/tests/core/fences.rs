@@ -1,7 +1,7 @@
 //! Tests fences: new weights are prepared, activated and settled, but a rollback waits for none of that.
 
 use starling_domain::routes::fence::{
-    Fence, FenceCommand, FenceEvent, PendingNode, PreparedWeights, WhenCutOff, Witnesses,
+    Fence, FenceAcks, FenceCommand, FenceEvent, PendingNode, PreparedWeights, WhenCutOff,
 };
 use starling_domain::{
     Command, Event, FeatureLevel, LogIndex, NodeId, Ordinal, Rejection, RouteCommand, RouteEvent,
@@ -14,8 +14,8 @@ fn command(command: FenceCommand) -> Command {
     Command::Route(RouteCommand::Fence(command))
 }
 
-fn witnesses() -> Witnesses {
-    Witnesses { acknowledged: vec![NodeId::new(1_000)], cut_off: vec![] }
+fn witnesses() -> FenceAcks {
+    FenceAcks { acknowledged: vec![NodeId::new(1_000)], cut_off: vec![] }
 }
 
 pub fn set(name: &str, when_cut_off: Option<WhenCutOff>) -> Command {

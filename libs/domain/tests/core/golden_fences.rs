@@ -1,14 +1,14 @@
 //! Golden values for feature level 6: fences of routes. `golden.rs` reads and compares them.
 
 use starling_domain::rollouts::Weights;
-use starling_domain::routes::fence::{FenceCommand, FenceEvent, PendingNode, WhenCutOff, Witnesses};
+use starling_domain::routes::fence::{FenceAcks, FenceCommand, FenceEvent, PendingNode, WhenCutOff};
 use starling_domain::{Command, Event, LogIndex, NodeId, Ordinal, RouteCommand, RouteEvent, State};
 
 use crate::fences::{delay, set, settle};
 use crate::log::{Log, join, model, ppm, raise, set_route};
 
-fn witnesses() -> Witnesses {
-    Witnesses {
+fn witnesses() -> FenceAcks {
+    FenceAcks {
         acknowledged: vec![NodeId::new(1_000), NodeId::new(1_004)],
         cut_off: vec![NodeId::new(1_003)],
     }

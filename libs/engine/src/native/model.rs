@@ -92,7 +92,7 @@ pub(super) struct Input {
 
 /// The threads that a run may use, and the signal that ends it.
 #[derive(Clone, Copy)]
-pub(super) struct Crew<'a> {
+pub(super) struct RunThreads<'a> {
     pub threads: usize,
     pub stop: &'a RunStop,
 }
@@ -109,7 +109,7 @@ impl TreeModel {
         inputs: &[Input],
         rows: usize,
         further: &[&str],
-        crew: Crew<'_>,
+        crew: RunThreads<'_>,
     ) -> Result<Vec<OutputColumn>, RunError> {
         let trees = match &self.scoring {
             Scoring::Trees(trees) => trees,
@@ -136,7 +136,7 @@ impl TreeModel {
         &self,
         columns: &[FeatureBytes<'_>],
         rows: usize,
-        crew: Crew<'_>,
+        crew: RunThreads<'_>,
     ) -> Result<Vec<OutputColumn>, RunError> {
         match &self.scoring {
             Scoring::Trees(trees) => {
@@ -165,7 +165,7 @@ impl TreeModel {
     }
 }
 
-impl Crew<'_> {
+impl RunThreads<'_> {
     /// Has `score` append the scores of all rows, chunk by chunk.
     pub(super) fn scores(
         self,
@@ -201,7 +201,7 @@ impl TreeScoring {
         &self,
         columns: &[FeatureBytes<'_>],
         rows: usize,
-        crew: Crew<'_>,
+        crew: RunThreads<'_>,
     ) -> Result<Vec<f64>, RunError> {
         let score = |columns: &[FeatureBytes<'_>]| {
             crew.scores(rows, |part, scores| {

@@ -9,7 +9,7 @@ use starling_tensors::missing::MISSING_TEXT;
 use starling_tensors::{bytes_elements, element_count, elements};
 use starling_trees::plan::{Column, Output, Plan, Refusal, RefusalKind};
 
-use super::model::{Crew, Input, encode, float_column, raised, refusal, width};
+use super::model::{Input, RunThreads, encode, float_column, raised, refusal, width};
 use crate::run_error::RunError;
 use crate::tensor::columns_out::OutputColumn;
 use crate::tensor::input_rules::InputRules;
@@ -84,7 +84,7 @@ impl PlanScoring {
         inputs: &[Input],
         rows: usize,
         further: &[&str],
-        crew: Crew<'_>,
+        crew: RunThreads<'_>,
     ) -> Result<Vec<OutputColumn>, RunError> {
         let floats: Vec<_> =
             inputs.iter().map(|it| (it.data_type != DataType::Bytes).then(|| it.floats())).collect();
@@ -114,7 +114,7 @@ impl PlanScoring {
         columns: &[Column<'_>],
         rows: usize,
         further: &[&str],
-        crew: Crew<'_>,
+        crew: RunThreads<'_>,
     ) -> Result<Vec<OutputColumn>, RunError> {
         if rows == 0 && self.needs_rows {
             return Err(RunError::Invalid("the model needs at least one row".into()));

@@ -9,7 +9,7 @@ use starling_domain::models::DataType;
 use starling_trees::InstructionSet;
 
 use super::CategoryCodes;
-use super::model::{Crew, Input, Scoring, TreeModel, float_column, width};
+use super::model::{Input, RunThreads, Scoring, TreeModel, float_column, width};
 use super::plan_scoring::PlanScoring;
 use crate::input_lengths::uneven_columns;
 use crate::message_tensors;
@@ -170,7 +170,7 @@ impl TreeSession {
             && !self.model.has_category_codes();
         fits.then(|| {
             let columns: Vec<_> = columns.iter().map(|raw| float_column(data_type, raw, 0, 1)).collect();
-            self.model.predict_columns(&columns, rows, Crew { threads: self.threads, stop })
+            self.model.predict_columns(&columns, rows, RunThreads { threads: self.threads, stop })
         })
     }
 
@@ -209,7 +209,7 @@ impl TreeSession {
         };
         let inputs: Vec<Input> = (0..specs.len()).map(input).collect();
         let mut columns =
-            self.model.predict(&inputs, rows, &self.scores, Crew { threads: self.threads, stop })?;
+            self.model.predict(&inputs, rows, &self.scores, RunThreads { threads: self.threads, stop })?;
         let of_further = columns.split_off(self.model.declared.outputs.len());
         let extras = self.scores.iter().map(|name| (*name).to_owned()).zip(of_further).collect();
         Ok(RunOutput { columns, extras, relayed: None, began, ended: Instant::now() })

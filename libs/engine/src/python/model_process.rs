@@ -28,13 +28,13 @@ const ENDING_TIME_MAX: Duration = Duration::from_secs(5);
 /// The process and its children are killed when this is dropped, and also when the node ends or crashes.
 pub(crate) struct ModelProcess {
     group: Pid,
-    fate: Arc<Fate>,
+    fate: Arc<ProcessExit>,
     /// The kernel kills the group when no process holds this end of the pipe any more.
     _lifeline: PipeWriter,
     _membership: Membership,
 }
 
-struct Fate {
+struct ProcessExit {
     state: Mutex<State>,
     ended: Condvar,
 }
@@ -68,7 +68,7 @@ impl ModelProcess {
         send_files(&socket, &[memory, its_lifeline.as_fd()])?;
         let child = spawn(command, its_socket, its_output)?;
         let group = Pid::from_child(&child);
-        let fate = Arc::new(Fate { state: Mutex::default(), ended: Condvar::new() });
+        let fate = Arc::new(ProcessExit { state: Mutex::default(), ended: Condvar::new() });
         let membership = groups.add(group.as_raw_pid());
         let process = Self { group, fate: Arc::clone(&fate), _lifeline: lifeline, _membership: membership };
         let watched = socket.try_clone()?;
@@ -144,7 +144,7 @@ impl Drop for ModelProcess {
     }
 }
 
-impl Fate {
+impl ProcessExit {
     /// Waits until the process has ended, and removes what is left of it.
     fn watch(&self, mut child: Child, log: &ModelLog, folder: RunFolder) {
         let group = Pid::from_child(&child);

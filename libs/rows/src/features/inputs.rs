@@ -16,7 +16,7 @@ use crate::mapping::to_tensors::{self, InputValues};
 use crate::mapping::{InputColumns, Mapping, from_tensors};
 use crate::model::{ColumnSpec, Element, Tensor};
 use crate::quarantine::{BadRow, Quarantine};
-use crate::source::{PlacedBatch, Source};
+use crate::source::{LocatedBatch, Source};
 
 /// Of a larger table, a random sample of between half this size and this size is read.
 const ROWS_MAX: usize = 100_000;
@@ -100,7 +100,7 @@ pub async fn read(
 
 /// Converts the rows whose draw is at most the limit. Each part has rows of one shape.
 fn convert(
-    placed: &PlacedBatch,
+    placed: &LocatedBatch,
     draws: &[u64],
     limit: u64,
     (inputs, feeds): (&[ColumnSpec], &[InputColumns]),

@@ -8,7 +8,7 @@ use starling_tensors::bytes_elements;
 use crate::RowsError;
 use crate::column::written_as;
 use crate::model::{Element, Tensor};
-use crate::source::PlacedBatch;
+use crate::source::LocatedBatch;
 use crate::typing::ColumnType;
 
 /// The rows of one successful call of a model.
@@ -32,7 +32,7 @@ pub trait RunLog: Send + Sync {
 /// Logs the call that has scored these `rows` of the batch.
 pub(crate) fn log_run(
     log: &dyn RunLog,
-    batch: &PlacedBatch,
+    batch: &LocatedBatch,
     rows: &[u32],
     inputs: Vec<Tensor>,
     outputs: &[Tensor],

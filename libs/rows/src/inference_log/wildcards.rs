@@ -25,10 +25,10 @@ pub(super) fn write_out(
     tables: &HashMap<String, SchemaRef>,
     spoiled: &HashMap<&str, Replacements>,
 ) {
-    let _ = statement.visit(&mut Stars { tables, spoiled });
+    let _ = statement.visit(&mut WildcardExpander { tables, spoiled });
 }
 
-struct Stars<'a> {
+struct WildcardExpander<'a> {
     tables: &'a HashMap<String, SchemaRef>,
     spoiled: &'a HashMap<&'a str, Replacements>,
 }
@@ -52,7 +52,7 @@ impl<'a> StructColumn<'a> {
     }
 }
 
-impl VisitorMut for Stars<'_> {
+impl VisitorMut for WildcardExpander<'_> {
     type Break = ();
 
     fn post_visit_query(&mut self, query: &mut Query) -> ControlFlow<()> {
@@ -64,7 +64,7 @@ impl VisitorMut for Stars<'_> {
     }
 }
 
-impl Stars<'_> {
+impl WildcardExpander<'_> {
     fn in_set(&self, set: &mut SetExpr) {
         match set {
             SetExpr::Select(select) => self.in_select(select),

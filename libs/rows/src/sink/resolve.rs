@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::existing_rows::parquet_footer;
 use super::partition::{PartitionBinding, other_values_warning};
-use super::target::Placement;
+use super::target::ResolvedTarget;
 use super::{Destination, IfExists, OutputTypes, SinkFormat, SinkTarget, other_layouts};
 use crate::RowsError;
 use crate::address::{EnclosingTable, Partition, TableKind, partition_value};
@@ -187,7 +187,7 @@ impl SinkTarget {
             Some(table) => Destination::Table(table?),
             None => Destination::Folder(to),
         };
-        let placement = Placement { is_resolved: true, partition, ..Placement::default() };
+        let placement = ResolvedTarget { is_resolved: true, partition, ..ResolvedTarget::default() };
         Ok(Self { destination, format, existing, partition_by, placement })
     }
 }

@@ -48,12 +48,12 @@ pub struct SinkTarget {
     pub(crate) existing: Option<IfExists>,
     /// The partition columns of a Delta table that the run creates.
     pub(super) partition_by: Vec<String>,
-    pub(super) placement: Placement,
+    pub(super) placement: ResolvedTarget,
 }
 
 /// The facts that [`SinkTarget::resolve`] finds.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Placement {
+pub(super) struct ResolvedTarget {
     pub is_resolved: bool,
     /// Whether a node of an earlier release may write a piece or commit them.
     pub is_shared_with_older_nodes: bool,
@@ -88,7 +88,8 @@ impl SinkTarget {
             if !table.is_table() {
                 return Err(RowsError::file(to, "answers go to a table, as in db://NAME/TABLE"));
             }
-            let placement = Placement { partition: table.partition().clone(), ..Placement::default() };
+            let placement =
+                ResolvedTarget { partition: table.partition().clone(), ..ResolvedTarget::default() };
             let destination = Destination::Table(table);
             return Ok(Self { destination, format: None, existing, partition_by: Vec::new(), placement });
         }
@@ -114,7 +115,13 @@ impl SinkTarget {
         if destination == Destination::Stdout && format == Some(SinkFormat::Delta) {
             return Err(RowsError::file("standard output", "a Delta table is a folder"));
         }
-        Ok(Self { destination, format, existing, partition_by: Vec::new(), placement: Placement::default() })
+        Ok(Self {
+            destination,
+            format,
+            existing,
+            partition_by: Vec::new(),
+            placement: ResolvedTarget::default(),
+        })
     }
 
     /// Makes the target a Delta table with these partition columns, unless there are none.

@@ -2,14 +2,14 @@
 
 use serde_json::{Map, Value};
 
-use super::{PlacedBatch, RecordBatch, RowStream, Source};
+use super::{LocatedBatch, RecordBatch, RowStream, Source};
 use crate::RowsError;
 use crate::quarantine::{RowOrigin, values_of};
 
 pub struct JsonRows {
     rows: RowStream,
     /// The batch that is being read, its chosen columns, and its next row.
-    current: Option<(PlacedBatch, RecordBatch, usize)>,
+    current: Option<(LocatedBatch, RecordBatch, usize)>,
 }
 
 impl JsonRows {

@@ -449,7 +449,7 @@ pub struct RowStream {
 
 /// A batch of rows that knows the file and line of each row.
 #[derive(Clone)]
-pub struct PlacedBatch {
+pub struct LocatedBatch {
     batch: RecordBatch,
     layout: Arc<Layout>,
     origins: RowOrigins,
@@ -458,7 +458,7 @@ pub struct PlacedBatch {
 
 impl RowStream {
     /// The next batch; `None` at the end.
-    pub async fn next(&mut self) -> Option<Result<PlacedBatch, RowsError>> {
+    pub async fn next(&mut self) -> Option<Result<LocatedBatch, RowsError>> {
         use futures::StreamExt;
         let batch = match self.stream.next().await? {
             Ok(batch) => batch,
@@ -468,11 +468,11 @@ impl RowStream {
         self.passed += batch.num_rows() as u64;
         let layout = Arc::clone(&self.layout);
         let origins = self.origins.clone();
-        Some(Ok(PlacedBatch { batch, layout, origins, passed }))
+        Some(Ok(LocatedBatch { batch, layout, origins, passed }))
     }
 }
 
-impl PlacedBatch {
+impl LocatedBatch {
     /// Rows that come from no file.
     pub(crate) fn new(fed: &RecordBatch, kept: &RecordBatch) -> Result<Self, RowsError> {
         let fields = |rows: &RecordBatch| rows.schema_ref().fields().to_vec();

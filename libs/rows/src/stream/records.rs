@@ -11,7 +11,7 @@ use super::clients::{BROKER_TIMEOUT, KafkaProducer};
 
 /// The record that is written for a message.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Letter<'a> {
+pub(super) struct OutputRecord<'a> {
     topic: &'a str,
     /// `None` deletes the earlier value of the key.
     value: Option<Vec<u8>>,
@@ -32,13 +32,13 @@ pub(super) fn letter<'a>(
     answer: Option<Outgoing>,
     to: &'a str,
     dead_letters: &'a str,
-) -> Letter<'a> {
+) -> OutputRecord<'a> {
     match answer {
-        None | Some(Outgoing::Deletion) => Letter { topic: to, value: None, headers: Vec::new() },
-        Some(Outgoing::Message(value, headers)) => Letter { topic: to, value: Some(value), headers },
+        None | Some(Outgoing::Deletion) => OutputRecord { topic: to, value: None, headers: Vec::new() },
+        Some(Outgoing::Message(value, headers)) => OutputRecord { topic: to, value: Some(value), headers },
         Some(Outgoing::Refused(why)) => {
             let value = message.payload().map(<[u8]>::to_vec);
-            Letter { topic: dead_letters, value, headers: vec![("starling-error", why)] }
+            OutputRecord { topic: dead_letters, value, headers: vec![("starling-error", why)] }
         }
         Some(Outgoing::Outputs(_)) => letter(
             message,
@@ -51,7 +51,11 @@ pub(super) fn letter<'a>(
                 "the brokers refuse the answer: it is larger than the topic allows, has a time that is too far off, or no key where one has to be; {}",
                 place_of(message)
             );
-            Letter { topic: dead_letters, value: Some(Vec::new()), headers: vec![("starling-error", why)] }
+            OutputRecord {
+                topic: dead_letters,
+                value: Some(Vec::new()),
+                headers: vec![("starling-error", why)],
+            }
         }
     }
 }
@@ -72,7 +76,7 @@ pub(super) fn send(
     writer: &KafkaProducer,
     message: &OwnedMessage,
     place: usize,
-    letter: &Letter<'_>,
+    letter: &OutputRecord<'_>,
     is_bare: bool,
 ) -> Result<(), KafkaError> {
     // The headers are copied as a whole: reading a header whose name is not UTF-8 panics.
@@ -125,12 +129,12 @@ pub(super) mod tests {
     #[test]
     fn deletions_go_on_as_deletions_and_dead_letters_repeat_what_came() {
         let deletion = letter(&message(7, None), None, "scores", "dead");
-        assert_eq!(deletion, Letter { topic: "scores", value: None, headers: vec![] });
+        assert_eq!(deletion, OutputRecord { topic: "scores", value: None, headers: vec![] });
 
         let refused = Some(Outgoing::Refused("no JSON".to_owned()));
         let dead = letter(&message(7, Some(b"?")), refused, "scores", "dead");
         let headers = vec![("starling-error", "no JSON".to_owned())];
-        assert_eq!(dead, Letter { topic: "dead", value: Some(b"?".to_vec()), headers });
+        assert_eq!(dead, OutputRecord { topic: "dead", value: Some(b"?".to_vec()), headers });
 
         let dead = letter(&message(7, Some(b"?")), Some(Outgoing::TooLarge), "scores", "dead");
         assert_eq!((dead.topic, dead.value), ("dead", Some(vec![])));

@@ -20,7 +20,7 @@ use crate::error::{InferenceError, finite};
 use crate::quantity::Alpha;
 use crate::sample_ratio::{Leak, SequentialSampleRatio, StratumCounts, leaks};
 use crate::sums::ArmSums;
-use crate::verdict::{Judgement, RequiredEvidence, Rigor, Verdict, non_inferior, superior};
+use crate::verdict::{RequiredEvidence, TestResult, TestSettings, Verdict, non_inferior, superior};
 
 /// Question and error levels of an experiment.
 #[derive(Debug, Clone, PartialEq)]
@@ -76,13 +76,13 @@ impl GuardrailSpec {
         arm: &ArmSums,
         samples_min: u64,
         sequence: &AsymptoticSequence,
-    ) -> Result<Judgement, InferenceError> {
+    ) -> Result<TestResult, InferenceError> {
         self.check()?;
         let samples = shared_samples(control, arm)?;
-        let bar = Rigor { alpha: self.alpha, samples_min, demand: RequiredEvidence::Proven };
+        let bar = TestSettings { alpha: self.alpha, samples_min, demand: RequiredEvidence::Proven };
         Ok(match compare(&self.metric, control, arm, self.alpha, sequence) {
             Ok(seen) => non_inferior(seen.advantage, seen.interval, self.margin, samples, &bar),
-            Err(error) => Judgement::open(-self.margin, samples, error),
+            Err(error) => TestResult::open(-self.margin, samples, error),
         })
     }
 
@@ -122,9 +122,9 @@ pub struct ArmResult {
     /// Smallest p-value of all looks, after the correction.
     pub p_adjusted: f64,
     /// Whether the arm is better than the control. `Fail` means that it is worse.
-    pub better: Judgement,
+    pub better: TestResult,
     /// Whether the arm is within the margin of each guardrail, in the plan's order.
-    pub guardrails: Vec<Judgement>,
+    pub guardrails: Vec<TestResult>,
 }
 
 impl ArmResult {
@@ -259,14 +259,15 @@ fn check(plan: &Design, arms: &[ArmData<'_>], exposures: &[StratumCounts]) -> Re
 
 fn compare_all(plan: &Design, arms: &[ArmData<'_>]) -> Result<Vec<ArmResult>, InferenceError> {
     let control = &arms[0];
-    let bar = Rigor { alpha: plan.alpha, samples_min: plan.samples_min, demand: RequiredEvidence::Proven };
+    let bar =
+        TestSettings { alpha: plan.alpha, samples_min: plan.samples_min, demand: RequiredEvidence::Proven };
     let mut results = Vec::with_capacity(arms.len() - 1);
     for (index, arm) in arms.iter().enumerate().skip(1) {
         let comparison = compare(&plan.primary, control.primary, arm.primary, plan.alpha, &plan.sequence);
         let samples = shared_samples(control.primary, arm.primary)?;
         let better = match &comparison {
             Ok(seen) => superior(seen.advantage, seen.interval, 0.0, samples, &bar),
-            Err(error) => Judgement::open(0.0, samples, error.clone()),
+            Err(error) => TestResult::open(0.0, samples, error.clone()),
         };
         let p_now = comparison.as_ref().map_or(1.0, |comparison| comparison.p_value);
         results.push(ArmResult {
@@ -285,7 +286,7 @@ fn judge_guardrails(
     plan: &Design,
     control: &ArmData<'_>,
     arm: &ArmData<'_>,
-) -> Result<Vec<Judgement>, InferenceError> {
+) -> Result<Vec<TestResult>, InferenceError> {
     let sums = control.guardrails.iter().zip(&arm.guardrails);
     plan.guardrails
         .iter()

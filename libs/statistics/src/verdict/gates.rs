@@ -3,41 +3,46 @@
 //! Rates are judged by the beta-binomial sequence, which is exact from the first request on. It assumes
 //! independent requests. If few units send very many of them, count units instead, or use a smaller level.
 
-use super::{Judgement, Reason, Rigor, Verdict};
+use super::{Reason, TestResult, TestSettings, Verdict};
 use crate::confidence::BernoulliSequence;
 use crate::error::InferenceError;
 use crate::quantity::{Interval, Probability};
 
 /// Passes if at most `max` of the requests are errors.
 #[must_use]
-pub fn error_rate(errors: u64, requests: u64, max: Probability, bar: &Rigor) -> Judgement {
+pub fn error_rate(errors: u64, requests: u64, max: Probability, bar: &TestSettings) -> TestResult {
     let judged = rate(errors, requests, bar)
-        .map(|(estimate, interval)| Judgement::at_most(max.get(), estimate, interval, requests, bar));
-    judged.unwrap_or_else(|error| Judgement::open(max.get(), requests, error))
+        .map(|(estimate, interval)| TestResult::at_most(max.get(), estimate, interval, requests, bar));
+    judged.unwrap_or_else(|error| TestResult::open(max.get(), requests, error))
 }
 
 /// Passes if at least `min` of the compared answers agree.
 #[must_use]
-pub fn agreement(agreed: u64, compared: u64, min: Probability, bar: &Rigor) -> Judgement {
+pub fn agreement(agreed: u64, compared: u64, min: Probability, bar: &TestSettings) -> TestResult {
     let judged = rate(agreed, compared, bar)
-        .map(|(estimate, interval)| Judgement::at_least(min.get(), estimate, interval, compared, bar));
-    judged.unwrap_or_else(|error| Judgement::open(min.get(), compared, error))
+        .map(|(estimate, interval)| TestResult::at_least(min.get(), estimate, interval, compared, bar));
+    judged.unwrap_or_else(|error| TestResult::open(min.get(), compared, error))
 }
 
 /// Passes if the candidate's rate of bad events exceeds the stable version's by at most `margin`. Counts are
 /// (events, requests). The test is exact for few events, and uses half of the level for each side. Both
 /// counts must come from the same stratum.
 #[must_use]
-pub fn rate_difference(stable: (u64, u64), candidate: (u64, u64), margin: f64, bar: &Rigor) -> Judgement {
+pub fn rate_difference(
+    stable: (u64, u64),
+    candidate: (u64, u64),
+    margin: f64,
+    bar: &TestSettings,
+) -> TestResult {
     let samples = stable.1.min(candidate.1);
-    let half = Rigor { alpha: bar.alpha.share(0.5), ..*bar };
+    let half = TestSettings { alpha: bar.alpha.share(0.5), ..*bar };
     let judged = || {
         let (stable_rate, stable) = rate(stable.0, stable.1, &half)?;
         let (candidate_rate, candidate) = rate(candidate.0, candidate.1, &half)?;
         let interval = Interval::new(candidate.lower() - stable.upper(), candidate.upper() - stable.lower())?;
-        Ok(Judgement::at_most(margin, candidate_rate - stable_rate, interval, samples, bar))
+        Ok(TestResult::at_most(margin, candidate_rate - stable_rate, interval, samples, bar))
     };
-    judged().unwrap_or_else(|error: InferenceError| Judgement::open(margin, samples, error))
+    judged().unwrap_or_else(|error: InferenceError| TestResult::open(margin, samples, error))
 }
 
 /// Passes if the candidate is at most `margin` worse. `difference` is candidate minus stable, for a metric of
@@ -48,23 +53,29 @@ pub fn non_inferior(
     interval: Interval,
     margin: f64,
     samples: u64,
-    bar: &Rigor,
-) -> Judgement {
-    Judgement::at_least(-margin, difference, interval, samples, bar)
+    bar: &TestSettings,
+) -> TestResult {
+    TestResult::at_least(-margin, difference, interval, samples, bar)
 }
 
 /// Passes if the candidate is better by more than `margin`. See [`non_inferior`].
 #[must_use]
-pub fn superior(difference: f64, interval: Interval, margin: f64, samples: u64, bar: &Rigor) -> Judgement {
-    let judgement = Judgement::at_least(margin, difference, interval, samples, bar);
+pub fn superior(
+    difference: f64,
+    interval: Interval,
+    margin: f64,
+    samples: u64,
+    bar: &TestSettings,
+) -> TestResult {
+    let judgement = TestResult::at_least(margin, difference, interval, samples, bar);
     // A difference that equals the margin is not better.
     if judgement.verdict == Verdict::Pass && interval.lower() <= margin && difference <= margin {
-        return Judgement { verdict: Verdict::Inconclusive(Reason::StillOpen), ..judgement };
+        return TestResult { verdict: Verdict::Inconclusive(Reason::StillOpen), ..judgement };
     }
     judgement
 }
 
-fn rate(events: u64, trials: u64, bar: &Rigor) -> Result<(f64, Interval), InferenceError> {
+fn rate(events: u64, trials: u64, bar: &TestSettings) -> Result<(f64, Interval), InferenceError> {
     if trials == 0 {
         return Err(InferenceError::TooFew { what: "requests", have: 0, need: bar.samples_min.max(1) });
     }
@@ -100,14 +111,14 @@ mod tests {
             (100, 3000, Verdict::Fail),
         ];
         for (errors, requests, expected) in table {
-            let judgement = error_rate(errors, requests, one_percent, &Rigor::DEFAULT);
+            let judgement = error_rate(errors, requests, one_percent, &TestSettings::DEFAULT);
             assert_eq!(judgement.verdict, expected, "{errors} of {requests}: {judgement}");
         }
     }
 
     #[test]
     fn what_is_only_plausible_passes_if_that_is_all_that_is_asked() {
-        let bar = Rigor { demand: RequiredEvidence::Plausible, ..Rigor::DEFAULT };
+        let bar = TestSettings { demand: RequiredEvidence::Plausible, ..TestSettings::DEFAULT };
         let one_percent = Probability::new(0.01).unwrap();
         assert_eq!(error_rate(0, 99, one_percent, &bar).verdict, too_few(99));
         assert_eq!(error_rate(0, 100, one_percent, &bar).verdict, Verdict::Pass);
@@ -126,7 +137,7 @@ mod tests {
             (9500, 10_000, Verdict::Fail),
         ];
         for (agreed, compared, expected) in table {
-            let judgement = agreement(agreed, compared, min, &Rigor::DEFAULT);
+            let judgement = agreement(agreed, compared, min, &TestSettings::DEFAULT);
             assert_eq!(judgement.verdict, expected, "{agreed} of {compared}: {judgement}");
         }
     }
@@ -140,20 +151,20 @@ mod tests {
             ((100, 10_000), (100, 10_000), Verdict::Pass),
         ];
         for (stable, candidate, expected) in table {
-            let judgement = rate_difference(stable, candidate, 0.01, &Rigor::DEFAULT);
+            let judgement = rate_difference(stable, candidate, 0.01, &TestSettings::DEFAULT);
             assert_eq!(judgement.verdict, expected, "{stable:?} {candidate:?}: {judgement}");
         }
     }
 
     #[test]
     fn more_errors_than_requests_are_refused_and_not_judged() {
-        let judgement = error_rate(3, 2, Probability::new(0.5).unwrap(), &Rigor::DEFAULT);
+        let judgement = error_rate(3, 2, Probability::new(0.5).unwrap(), &TestSettings::DEFAULT);
         assert!(matches!(judgement.verdict, Verdict::Inconclusive(Reason::Refused(_))), "{judgement}");
     }
 
     #[test]
     fn differences_are_held_against_their_margin() {
-        let bar = Rigor { alpha: Alpha::FIVE_PERCENT, ..Rigor::DEFAULT };
+        let bar = TestSettings { alpha: Alpha::FIVE_PERCENT, ..TestSettings::DEFAULT };
         let around = |centre: f64, half: f64| Interval::around(centre, half).unwrap();
         let non_inferiority =
             [(0.0, 0.005, Verdict::Pass), (-0.005, 0.02, still_open()), (-0.05, 0.02, Verdict::Fail)];

@@ -8,7 +8,7 @@
 //! Proving that a ratio of 99th percentiles is below 1.2 can take hundreds of thousands of requests. Use
 //! [`Plausible`](super::RequiredEvidence::Plausible) in this case.
 
-use super::{Judgement, Reason, Rigor};
+use super::{Reason, TestResult, TestSettings};
 use crate::confidence::{largest_value_bounds_from, quantile_ranks};
 use crate::error::{InferenceError, positive};
 use crate::quantity::{Alpha, Interval, Probability};
@@ -40,12 +40,12 @@ pub fn latency_ratio(
     stable: &dyn OrderStatistics,
     candidate: &dyn OrderStatistics,
     gate: &LatencyGate,
-    bar: &Rigor,
-) -> Judgement {
+    bar: &TestSettings,
+) -> TestResult {
     let samples = stable.count().min(candidate.count());
     if samples == 0 {
         let need = bar.samples_min.max(1);
-        return Judgement::open(gate.max_ratio, 0, Reason::TooFew { have: 0, need });
+        return TestResult::open(gate.max_ratio, 0, Reason::TooFew { have: 0, need });
     }
     let judged = || {
         let stable = enclose(stable, gate.quantile, bar.alpha.share(0.5))?;
@@ -55,9 +55,9 @@ pub fn latency_ratio(
             candidate.interval.upper() / stable.interval.lower(),
         )?;
         let estimate = candidate.value / stable.value;
-        Ok(Judgement::at_most(gate.max_ratio, estimate, interval, samples, bar))
+        Ok(TestResult::at_most(gate.max_ratio, estimate, interval, samples, bar))
     };
-    judged().unwrap_or_else(|error: InferenceError| Judgement::open(gate.max_ratio, samples, error))
+    judged().unwrap_or_else(|error: InferenceError| TestResult::open(gate.max_ratio, samples, error))
 }
 
 struct Enclosed {
@@ -112,9 +112,9 @@ mod tests {
         Sorted((0..count).map(|k| factor * (1.0 + (k as f64 + 0.5) / count as f64)).collect())
     }
 
-    fn p99(stable: &Sorted, candidate: &Sorted, demand: RequiredEvidence) -> Judgement {
+    fn p99(stable: &Sorted, candidate: &Sorted, demand: RequiredEvidence) -> TestResult {
         let gate = LatencyGate { quantile: Probability::new(0.99).unwrap(), max_ratio: 1.2 };
-        latency_ratio(stable, candidate, &gate, &Rigor { demand, ..Rigor::DEFAULT })
+        latency_ratio(stable, candidate, &gate, &TestSettings { demand, ..TestSettings::DEFAULT })
     }
 
     #[test]

@@ -121,7 +121,7 @@ pub enum RequiredEvidence {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Rigor {
+pub struct TestSettings {
     /// Chance of ever failing a good candidate and, if proof is demanded, of ever passing a bad one.
     pub alpha: Alpha,
     /// Smallest number of samples in each arm for a pass. A failure that is proven earlier is reported at
@@ -130,7 +130,7 @@ pub struct Rigor {
     pub demand: RequiredEvidence,
 }
 
-impl Rigor {
+impl TestSettings {
     /// Requires proof at 5 % and at least 100 samples.
     pub const DEFAULT: Self =
         Self { alpha: Alpha::FIVE_PERCENT, samples_min: 100, demand: RequiredEvidence::Proven };
@@ -138,7 +138,7 @@ impl Rigor {
 
 /// A verdict with its numbers, which are written to the event that follows from it.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Judgement {
+pub struct TestResult {
     pub verdict: Verdict,
     /// Best estimate, if there is one.
     pub estimate: Option<f64>,
@@ -150,7 +150,7 @@ pub struct Judgement {
     pub samples: u64,
 }
 
-impl Judgement {
+impl TestResult {
     #[must_use]
     pub fn open(threshold: f64, samples: u64, reason: impl Into<Reason>) -> Self {
         Self {
@@ -163,7 +163,7 @@ impl Judgement {
     }
 
     /// Judges a quantity that should be at most `threshold`.
-    fn at_most(threshold: f64, estimate: f64, interval: Interval, samples: u64, bar: &Rigor) -> Self {
+    fn at_most(threshold: f64, estimate: f64, interval: Interval, samples: u64, bar: &TestSettings) -> Self {
         let good = match bar.demand {
             RequiredEvidence::Proven => interval.upper() <= threshold,
             RequiredEvidence::Plausible => estimate <= threshold,
@@ -181,13 +181,13 @@ impl Judgement {
     }
 
     /// Judges a quantity that should be at least `threshold`.
-    fn at_least(threshold: f64, estimate: f64, interval: Interval, samples: u64, bar: &Rigor) -> Self {
+    fn at_least(threshold: f64, estimate: f64, interval: Interval, samples: u64, bar: &TestSettings) -> Self {
         let mirrored = Self::at_most(-threshold, -estimate, interval.negated(), samples, bar);
         Self { estimate: Some(estimate), interval, threshold, ..mirrored }
     }
 }
 
-impl fmt::Display for Judgement {
+impl fmt::Display for TestResult {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{}", self.verdict)?;
         if let Some(estimate) = self.estimate {
@@ -220,7 +220,7 @@ mod tests {
 
     #[test]
     fn a_judgement_says_its_numbers() {
-        let judgement = Judgement::open(0.01, 3, Reason::TooFew { have: 3, need: 100 });
+        let judgement = TestResult::open(0.01, 3, Reason::TooFew { have: 3, need: 100 });
         assert_eq!(judgement.to_string(), "inconclusive: 3 samples of 100; threshold 0.01, 3 samples");
     }
 }

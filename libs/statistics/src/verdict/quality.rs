@@ -1,6 +1,6 @@
 //! Judges once whether a candidate's metric of model quality is within a margin of the stable version's.
 
-use super::{Judgement, RequiredEvidence, Rigor, Verdict, non_inferior};
+use super::{RequiredEvidence, TestResult, TestSettings, Verdict, non_inferior};
 use crate::UNITS_MIN;
 use crate::distribution::normal_upper_quantile;
 use crate::quality::Metric;
@@ -61,8 +61,8 @@ pub enum Evidence {
     /// The candidate fails, because it makes the metric undefined or meaningless.
     Undefined,
     /// It would pass, but the labels may be biased, so the result is inconclusive.
-    Uneven(Judgement),
-    Judged(Judgement),
+    Uneven(TestResult),
+    Judged(TestResult),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -180,7 +180,7 @@ impl PairedAdvantage {
 /// are skewed, so a sample that lacks the large ones looks both better and more certain than it is; their interval is
 /// widened by the first term of the Edgeworth expansion (Hall 1992), with the skewness of an exponential distribution.
 #[must_use]
-pub fn quality(advantage: PairedAdvantage, margin: f64, alpha: Alpha) -> Judgement {
+pub fn quality(advantage: PairedAdvantage, margin: f64, alpha: Alpha) -> TestResult {
     let PairedAdvantage { value, standard_error, labels, is_share } = advantage;
     let z = normal_upper_quantile(alpha.get() / 2.0);
     let rows = labels.max(1) as f64;
@@ -196,7 +196,7 @@ pub fn quality(advantage: PairedAdvantage, margin: f64, alpha: Alpha) -> Judgeme
         interval,
         margin,
         labels,
-        &Rigor { alpha, samples_min: 0, demand: RequiredEvidence::Proven },
+        &TestSettings { alpha, samples_min: 0, demand: RequiredEvidence::Proven },
     )
 }
 

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 use starling_api::version_settings::{self, VersionSpec};
-use starling_control::duration::Lasting;
+use starling_control::duration::ManifestDuration;
 use starling_control::envelope::Envelope;
 use starling_control::explanations::Factors;
 use starling_control::inference_log::Capture;
@@ -100,7 +100,7 @@ struct Placement {
     replicas: Option<u32>,
     /// A version is unloaded after this time without a request, and the next request loads it again. Default:
     /// versions stay loaded.
-    idle: Option<Lasting>,
+    idle: Option<ManifestDuration>,
 }
 
 /// `document` is known to have the kind `Model`. `written` is the same document, with numbers and booleans as the
@@ -130,7 +130,7 @@ fn manifest(name: String, form: ModelForm, folder: &Path) -> Parsed<ModelManifes
     })
 }
 
-fn idle_millis(idle: Lasting) -> Parsed<u64> {
+fn idle_millis(idle: ManifestDuration) -> Parsed<u64> {
     match millis(idle).0 {
         millis @ 1_000..=IDLE_MILLIS_MAX => Ok(millis),
         _ => Err(FieldError::new(

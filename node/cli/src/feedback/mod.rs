@@ -54,7 +54,7 @@ pub struct FeedbackArgs {
     #[arg(long)]
     label_only: bool,
     #[command(flatten)]
-    said: SaidArgs,
+    said: FeedbackValueArgs,
     /// The guardrail metric that the value belongs to [default: the experiment's primary metric]
     #[arg(long, default_value = "", hide_default_value = true)]
     metric: String,
@@ -74,7 +74,7 @@ enum FeedbackCommand {
 
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
-struct SaidArgs {
+struct FeedbackValueArgs {
     /// A numeric outcome, such as an order value
     #[arg(long, allow_negative_numbers = true)]
     value: Option<f64>,
@@ -92,7 +92,7 @@ struct SaidArgs {
     retract: bool,
 }
 
-impl SaidArgs {
+impl FeedbackValueArgs {
     fn said(self) -> Option<Said> {
         match self {
             Self { value: Some(value), .. } => Some(Said::Value(value)),

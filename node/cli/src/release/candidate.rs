@@ -37,12 +37,12 @@ pub(super) struct Candidate {
 
 /// The files of the live version that the candidate gets.
 #[derive(Clone, Default)]
-struct Heritage {
+struct InheritedFiles {
     sample: Option<PathBuf>,
     options: Option<LiveOptions>,
 }
 
-impl Heritage {
+impl InheritedFiles {
     fn has(&self, key: OptionKey) -> bool {
         self.options.as_ref().is_some_and(|options| options.has(key))
     }
@@ -96,7 +96,7 @@ impl Candidate {
                 .await?;
         let folder = tempfile::tempdir().map_err(local)?;
         let maker = Maker { server, args, settings, copy: &copy, folder: folder.path() };
-        let mut heritage = Heritage::default();
+        let mut heritage = InheritedFiles::default();
         let mut live_files = None;
         let mut lacks_sample = false;
         if let Some(live) = live {
@@ -157,7 +157,7 @@ struct Maker<'a> {
 
 impl Maker<'_> {
     /// The files of the live version, and what the candidate could inherit from them.
-    async fn heritage(&self, live: &Version) -> Result<(ModelFiles, Heritage), CliError> {
+    async fn heritage(&self, live: &Version) -> Result<(ModelFiles, InheritedFiles), CliError> {
         let Self { args, copy, .. } = self;
         let live_file = self.folder.join("live");
         pull::download(self.server, &args.model, &live.label, &mut File::create(&live_file).map_err(local)?)
@@ -165,7 +165,7 @@ impl Maker<'_> {
         let (files, sample) = ModelFiles::read(&live_file, Some(self.folder)).map_err(local)?;
         // A tar is sent as it is.
         if args.default_settings || copy.path.is_file() && is_bundle(&copy.path).unwrap_or(false) {
-            return Ok((files, Heritage::default()));
+            return Ok((files, InheritedFiles::default()));
         }
         let has_own_sample =
             || SAMPLE_TABLES.iter().chain(&["sample.json"]).any(|it| copy.path.join(it).exists());
@@ -181,22 +181,24 @@ impl Maker<'_> {
         let own_file_wins =
             copy.source.is_none() || live.origin.as_ref().is_some_and(|it| is_unmodified(&it.fingerprint));
         let options = (!files.options.is_empty()).then(|| LiveOptions::read(&live_file, own_file_wins));
-        Ok((files, Heritage { sample, options: options.transpose().map_err(local)?.flatten() }))
+        Ok((files, InheritedFiles { sample, options: options.transpose().map_err(local)?.flatten() }))
     }
 
     /// Takes out the facts about the live version's file that do not hold for the new one.
     async fn confirmed(
         &self,
-        offered: Heritage,
+        offered: InheritedFiles,
         live: &Version,
         live_files: &ModelFiles,
-    ) -> Result<Heritage, CliError> {
+    ) -> Result<InheritedFiles, CliError> {
         if offered.sample.is_none() && !offered.options.as_ref().is_some_and(facts::has_facts) {
             return Ok(offered);
         }
         let is_setting = |name: &str| inheritance_of(name) == Inheritance::Setting;
-        let settings =
-            Heritage { sample: None, options: offered.options.clone().and_then(|it| it.only(is_setting)) };
+        let settings = InheritedFiles {
+            sample: None,
+            options: offered.options.clone().and_then(|it| it.only(is_setting)),
+        };
         let files = self.files_of(&self.artifact(&settings)?)?;
         if files.has_model_of(live_files) {
             return Ok(offered);
@@ -204,7 +206,7 @@ impl Maker<'_> {
         let options =
             offered.options.map(|options| facts::inherit(options, &files.options, &live.label)).transpose();
         let options = options.map_err(|error| Status::failed_precondition(error.to_string()))?.flatten();
-        let mut heritage = Heritage { options, ..offered };
+        let mut heritage = InheritedFiles { options, ..offered };
         if self.args.version.all_options().maps_outputs() {
             heritage = heritage.without(OptionKey::OutputMap);
         }
@@ -230,10 +232,10 @@ impl Maker<'_> {
     async fn with_moved_positions(
         &self,
         options: LiveOptions,
-        heritage: &Heritage,
+        heritage: &InheritedFiles,
         live: &str,
     ) -> Result<LiveOptions, CliError> {
-        let inspect = async |heritage: &Heritage| {
+        let inspect = async |heritage: &InheritedFiles| {
             let artifact = self.artifact(heritage)?;
             let mut client = admin(self.server).await?;
             model::send(&self.args.model, live, self.settings, &artifact, |parts| {
@@ -299,7 +301,7 @@ impl Maker<'_> {
         .await
     }
 
-    fn artifact(&self, heritage: &Heritage) -> Result<LocalArtifact, CliError> {
+    fn artifact(&self, heritage: &InheritedFiles) -> Result<LocalArtifact, CliError> {
         let version = &self.args.version;
         let copy = self.copy;
         let flags = self.args.version.all_options();

@@ -8,14 +8,14 @@ use serde::{Deserialize, Serialize};
 use starling_domain::EventClass;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Gap {
+pub struct HistoryGap {
     pub class: EventClass,
     pub indexes: Range<u64>,
     /// Whether every member has answered that it lacks these events too. Otherwise the gap is *open*.
     pub is_lost: bool,
 }
 
-impl Gap {
+impl HistoryGap {
     pub fn open(class: EventClass, indexes: Range<u64>) -> Self {
         Self { class, indexes, is_lost: false }
     }
@@ -30,7 +30,7 @@ impl Gap {
     }
 }
 
-impl fmt::Display for Gap {
+impl fmt::Display for HistoryGap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let class = super::segment::class_word(self.class);
         write!(f, "the {class} events from log index {} to {}", self.indexes.start, self.last_index())
@@ -39,7 +39,7 @@ impl fmt::Display for Gap {
 
 /// Gaps in order of class and index. They do not overlap, and neighbours that are alike are joined.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Gaps(Vec<Gap>);
+pub struct Gaps(Vec<HistoryGap>);
 
 /// One element of `gaps.json`.
 #[derive(Serialize, Deserialize)]
@@ -51,7 +51,7 @@ struct GapV1 {
 }
 
 impl Gaps {
-    pub fn iter(&self) -> std::slice::Iter<'_, Gap> {
+    pub fn iter(&self) -> std::slice::Iter<'_, HistoryGap> {
         self.0.iter()
     }
 
@@ -96,7 +96,7 @@ impl Gaps {
     }
 
     /// Adds a gap, in place of the parts of other gaps at its indexes.
-    pub fn insert(&mut self, gap: Gap) {
+    pub fn insert(&mut self, gap: HistoryGap) {
         if gap.indexes.is_empty() {
             return;
         }
@@ -113,8 +113,8 @@ impl Gaps {
         });
     }
 
-    pub fn remove(&mut self, filled: &Gap) {
-        let rest = |gap: Gap| {
+    pub fn remove(&mut self, filled: &HistoryGap) {
+        let rest = |gap: HistoryGap| {
             if gap.class == filled.class && !filled.indexes.is_empty() {
                 [gap.clipped(&(0..filled.indexes.start)), gap.clipped(&(filled.indexes.end..u64::MAX))]
             } else {
@@ -136,7 +136,7 @@ impl Gaps {
 
     pub fn from_json(json: &[u8]) -> serde_json::Result<Self> {
         let stored: Vec<GapV1> = serde_json::from_slice(json)?;
-        let gap = |GapV1 { is_telemetry, start, end, is_lost }| Gap {
+        let gap = |GapV1 { is_telemetry, start, end, is_lost }| HistoryGap {
             class: if is_telemetry { EventClass::Telemetry } else { EventClass::Audit },
             indexes: start..end,
             is_lost,
@@ -145,8 +145,8 @@ impl Gaps {
     }
 }
 
-impl FromIterator<Gap> for Gaps {
-    fn from_iter<I: IntoIterator<Item = Gap>>(all: I) -> Self {
+impl FromIterator<HistoryGap> for Gaps {
+    fn from_iter<I: IntoIterator<Item = HistoryGap>>(all: I) -> Self {
         let mut gaps = Self::default();
         all.into_iter().for_each(|gap| gaps.insert(gap));
         gaps
@@ -155,7 +155,7 @@ impl FromIterator<Gap> for Gaps {
 
 impl fmt::Display for Gaps {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&Vec::from_iter(self.iter().map(Gap::to_string)).join(", and "))
+        f.write_str(&Vec::from_iter(self.iter().map(HistoryGap::to_string)).join(", and "))
     }
 }
 
@@ -169,15 +169,16 @@ mod tests {
 
     type Points = BTreeMap<(EventClass, u64), bool>;
 
-    fn points<'a>(gaps: impl IntoIterator<Item = &'a Gap>) -> Points {
-        let of_gap = |gap: &'a Gap| gap.indexes.clone().map(|index| ((gap.class, index), gap.is_lost));
+    fn points<'a>(gaps: impl IntoIterator<Item = &'a HistoryGap>) -> Points {
+        let of_gap = |gap: &'a HistoryGap| gap.indexes.clone().map(|index| ((gap.class, index), gap.is_lost));
         gaps.into_iter().flat_map(of_gap).collect()
     }
 
-    fn any_gaps() -> impl Strategy<Value = Vec<Gap>> {
+    fn any_gaps() -> impl Strategy<Value = Vec<HistoryGap>> {
         let class = prop_oneof![Just(EventClass::Audit), Just(EventClass::Telemetry)];
         let gap = (class, 0..30_u64, 0..30_u64, any::<bool>());
-        let gap = gap.prop_map(|(class, start, end, is_lost)| Gap { class, indexes: start..end, is_lost });
+        let gap =
+            gap.prop_map(|(class, start, end, is_lost)| HistoryGap { class, indexes: start..end, is_lost });
         proptest::collection::vec(gap, 0..8)
     }
 
@@ -194,7 +195,7 @@ mod tests {
             prop_assert_eq!(points(ours.shared_with(&theirs).iter()), shared);
             prop_assert_eq!(points(ours.without(&theirs).iter()), rest);
             // One set of indexes has one form, so that the list stays short.
-            let single = |((class, index), is_lost): ((EventClass, u64), bool)| Gap { class, indexes: index..index + 1, is_lost };
+            let single = |((class, index), is_lost): ((EventClass, u64), bool)| HistoryGap { class, indexes: index..index + 1, is_lost };
             prop_assert_eq!(&our_points.into_iter().map(single).collect::<Gaps>(), &ours);
             prop_assert_eq!(Gaps::from_json(ours.to_json().as_bytes()).unwrap(), ours);
         }

@@ -30,7 +30,7 @@ impl EventBatch {
 }
 
 #[derive(Debug)]
-pub(super) struct SegmentLane {
+pub(super) struct ClassSegments {
     class: EventClass,
     /// Segments may overlap after an import: each is in order, and equal ids hold equal events. None contains
     /// another, so the list is sorted by first and by last event. Views share it.
@@ -39,7 +39,7 @@ pub(super) struct SegmentLane {
     open: Option<OpenSegment>,
 }
 
-impl SegmentLane {
+impl ClassSegments {
     pub(super) fn open(dir: &Path, class: EventClass) -> io::Result<Self> {
         let mut sealed = Vec::new();
         let mut open = Vec::new();

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::HistoryRecord;
-use super::gaps::{Gap, Gaps};
+use super::gaps::{Gaps, HistoryGap};
 use super::segment::{EventId, SealedSegment, SegmentReader, damaged, with_path};
 use starling_domain::codec::envelope::{EventEnvelope, Frame};
 use starling_domain::{LogIndex, WallTime};
@@ -23,7 +23,7 @@ const VIEWS_MAX: usize = 4;
 pub enum HistoryError {
     /// The read has reached a gap that may still be filled.
     #[error("this node has not received {0} from the other nodes yet; try again, or ask another node")]
-    Incomplete(Gap),
+    Incomplete(HistoryGap),
     /// `InvalidData` if a file is damaged; `NotFound` if it was merged or has expired since the view was taken.
     #[error("the history cannot be read: {0}")]
     Io(#[from] io::Error),
@@ -58,7 +58,7 @@ pub struct HistoryView {
 
 /// Like [`HistoryView`], for one class. It can be searched backwards.
 #[derive(Debug, Clone)]
-pub struct LaneView {
+pub struct ClassView {
     pub(super) segments: Segments,
     pub(super) gaps: Gaps,
 }
@@ -187,7 +187,7 @@ impl HistoryView {
     }
 }
 
-impl LaneView {
+impl ClassView {
     /// Returns an index before which all events up to this time stand. Reads no file.
     pub fn index_after(&self, time: WallTime) -> LogIndex {
         let sealed = self.segments.sealed.iter().map(|sealed| (sealed.last_wall_time, sealed.last));

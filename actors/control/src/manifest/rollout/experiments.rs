@@ -17,7 +17,7 @@ use super::super::values::{
 use super::VersionChoice;
 use super::gates::alpha_or_default;
 use super::rewards::{GuardrailForm, RewardForm, guardrail, reward};
-use crate::duration::Lasting;
+use crate::duration::ManifestDuration;
 use crate::resources::FieldError;
 use crate::resources::aliases::with_aliases;
 
@@ -41,7 +41,7 @@ pub struct AbTest {
     /// How many rewards every arm needs before a decision. Default: 100.
     min_rewards: Option<Count>,
     /// After which the test ends without a winner. Default: 14d.
-    max_duration: Option<Lasting>,
+    max_duration: Option<ManifestDuration>,
     /// Metrics that must not get worse.
     guardrails: Option<Vec<GuardrailForm>>,
 }
@@ -76,9 +76,9 @@ pub struct BanditForm {
     /// No arm gets less. Default: 1%.
     floor: Option<Portion>,
     /// After which a reward counts half.
-    half_life: Option<Lasting>,
+    half_life: Option<ManifestDuration>,
     /// Shortest time between two changes of the weights. Default: 10s.
-    publish_every: Option<Lasting>,
+    publish_every: Option<ManifestDuration>,
     /// Share of the traffic that takes part. The rest goes to the stable version.
     #[serde(alias = "enrollment")]
     enrolment: Option<Portion>,

@@ -21,7 +21,7 @@ use super::fence::Fence;
 use super::reader::Parsed;
 use super::values::{Text, Word, Words, at, each, millis, parse};
 use crate::contacts::outbox::CONTACT;
-use crate::duration::Lasting;
+use crate::duration::ManifestDuration;
 use crate::resources::FieldError;
 
 /// A version as a manifest names it; `None` stands for the version that has all the traffic.
@@ -53,11 +53,11 @@ pub struct RolloutForm {
     /// What to do when gates stay inconclusive. Default: hold.
     on_inconclusive: Option<Word<OnInconclusive>>,
     /// How long gates may stay inconclusive. Default: 1h.
-    inconclusive_after: Option<Lasting>,
+    inconclusive_after: Option<ManifestDuration>,
     /// A request that the candidate fails is answered by the stable version.
     retry_on_stable: Option<bool>,
     /// How often the gates are evaluated. Default: 5s.
-    interval: Option<Lasting>,
+    interval: Option<ManifestDuration>,
     /// Contacts to notify of a promotion, a rollback, a hold or a removed arm.
     #[schemars(extend("maxItems" = 8))]
     notify: Option<Vec<Notify>>,

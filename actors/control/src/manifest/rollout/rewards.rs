@@ -10,7 +10,7 @@ use starling_domain::rollouts::spec::{Guardrail, Micro, MissingReward, Reward, R
 use super::super::reader::{Parsed, present};
 use super::super::values::{Decimal, Probability, Shortfall, Text, Word, Words, at, millis};
 use super::gates::alpha_or_default;
-use crate::duration::Lasting;
+use crate::duration::ManifestDuration;
 use crate::resources::FieldError;
 
 impl Words for RewardKind {
@@ -106,7 +106,7 @@ struct Bounds {
 #[derive(Debug, Clone, Copy, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Missing {
-    after: Lasting,
+    after: ManifestDuration,
     /// Default: 0.
     value: Option<Decimal>,
 }

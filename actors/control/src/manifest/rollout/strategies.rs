@@ -11,7 +11,7 @@ use super::super::reader::{Parsed, present};
 use super::super::values::{Count, Portion, Until, at, millis, portion_or_all};
 use super::VersionChoice;
 use super::gates::{GateForm, gates};
-use crate::duration::Lasting;
+use crate::duration::ManifestDuration;
 
 /// The new version is loaded beside the old one and takes the traffic in steps.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
@@ -23,9 +23,9 @@ pub struct BlueGreen {
     /// Weights of green; they grow and end with 100.
     steps: Option<Vec<Portion>>,
     /// How long each stands. Default: 5m.
-    every: Option<Lasting>,
+    every: Option<ManifestDuration>,
     /// How long blue stays loaded. Default: 1h.
-    keep_blue_warm: Option<Lasting>,
+    keep_blue_warm: Option<ManifestDuration>,
 }
 
 /// The weight of the new version grows, and gates are checked at every step.
@@ -54,7 +54,7 @@ macro_rules! copies {
         #[serde(deny_unknown_fields, rename_all = "camelCase")]
         pub struct $name {
             /// How long copies are compared. Default: 10m.
-            $hold: Option<Lasting>,
+            $hold: Option<ManifestDuration>,
             /// How many must be compared. Default: 1000.
             min_requests: Option<Count>,
             /// The part of the requests that is copied.

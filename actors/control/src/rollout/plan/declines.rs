@@ -5,14 +5,15 @@ use starling_domain::rollouts::RolloutPhase;
 use starling_domain::{Ordinal, Rollout, RolloutCommand};
 use starling_serving::traffic::TrafficCell;
 use starling_statistics::Alpha;
-use starling_statistics::verdict::{RequiredEvidence, Rigor, Verdict, rate_difference};
+use starling_statistics::verdict::{RequiredEvidence, TestSettings, Verdict, rate_difference};
 
 use super::super::gates::tried_versions;
 use super::{Decided, PlanInput};
 
 /// The difference between the shares that needs no decision.
 const MARGIN: f64 = 0.05;
-const RIGOR: Rigor = Rigor { alpha: Alpha::FIVE_PERCENT, samples_min: 10, demand: RequiredEvidence::Proven };
+const RIGOR: TestSettings =
+    TestSettings { alpha: Alpha::FIVE_PERCENT, samples_min: 10, demand: RequiredEvidence::Proven };
 /// The beginning of the reason for such a hold.
 const HELD: &str = "declined requests: ";
 

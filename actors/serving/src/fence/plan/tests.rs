@@ -90,7 +90,7 @@ fn weights_are_activated_once_every_node_can_go_by_them() {
     assert_eq!(leader.steps().commands, []);
     leader.hears(three);
     let prepared_at = LogIndex::new(leader.cluster.index);
-    let witnesses = Witnesses { acknowledged: vec![one, two, three], cut_off: vec![] };
+    let witnesses = FenceAcks { acknowledged: vec![one, two, three], cut_off: vec![] };
     let model = "digits".parse().unwrap();
     assert_eq!(leader.steps().commands, [FenceCommand::Activate { model, prepared_at, witnesses }]);
 }

@@ -56,7 +56,7 @@ impl Scene {
         };
         let view = self.live.iter().zip(&self.reports).fold(ReadinessView::default(), with);
         let freed = TrafficChange::to(&self.cluster.state, self.model(), OLD).freed;
-        Outlook::new(&self.cluster.state, &self.live, &view).with_reports(reports).availability(
+        PlacementView::new(&self.cluster.state, &self.live, &view).with_reports(reports).availability(
             self.model(),
             OLD,
             &freed,

@@ -76,7 +76,7 @@ fn drawn_cluster(random: &mut StdRng, has_records: bool) -> TestState {
     cluster
 }
 
-fn with_turns(cluster: &TestState) -> Vec<(Turn, &Version)> {
+fn with_turns(cluster: &TestState) -> Vec<(MemoryPriority, &Version)> {
     let state = &cluster.state;
     let of_models = state.models.iter().flat_map(|model| {
         turns(model, model.versions.values().map(move |version| (rank(state, model, version), &**version)))
@@ -85,7 +85,7 @@ fn with_turns(cluster: &TestState) -> Vec<(Turn, &Version)> {
 }
 
 /// The versions with traffic that a starting node has in the end, if it comes to their loads in this order.
-fn admitted(budget: u64, order: &[(Turn, &Version)]) -> BTreeSet<Turn> {
+fn admitted(budget: u64, order: &[(MemoryPriority, &Version)]) -> BTreeSet<MemoryPriority> {
     let claims: Vec<_> = order.iter().map(|(turn, version)| (*turn, binding_footprint(version))).collect();
     let mut residents = Residents::default();
     let mut loaded = BTreeSet::new();

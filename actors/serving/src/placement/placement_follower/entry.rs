@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::{LOOK_AGAIN, Ticket};
 use crate::placement::placement_plan::{LoadOrder, LocalPhase};
-use crate::placement::rank::Turn;
+use crate::placement::rank::MemoryPriority;
 use crate::placement::readiness_view::{LoadFailure, NodeReadiness};
 use crate::routing::routing_table::VersionId;
 use crate::versions::host::LoadedVersion;
@@ -58,7 +58,7 @@ pub(super) struct Entry {
     /// The memory that it took when it was last measured; `None` before its first load.
     pub(super) measured_bytes: Option<u64>,
     /// As it was when the version was last queued.
-    pub(super) turn: Turn,
+    pub(super) turn: MemoryPriority,
     /// Whether memory was short for it, and it has not been loaded since.
     pub(super) has_given_way: bool,
     /// The end of its last unload, if that has made room.

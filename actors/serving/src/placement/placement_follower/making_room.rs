@@ -6,7 +6,7 @@ use super::{Demand, Done, Entry, Phase, PlacementFollower, Work};
 use crate::placement::footprint::{Footprint, Residents, binding_footprint, footprint};
 use crate::placement::memory_budget::{BUDGET_SINCE, Hold, Room, claim, make_room};
 use crate::placement::placement_plan::{LoadOrder, PlacementInput};
-use crate::placement::rank::{Rank, Turn, rank};
+use crate::placement::rank::{MemoryPriority, Rank, rank};
 use crate::placement::readiness_view::LoadFailure;
 use crate::routing::routing_table::VersionId;
 
@@ -118,7 +118,7 @@ impl PlacementFollower {
         input: &PlacementInput<'_>,
         name: &ModelName,
         id: VersionId,
-        turn: Turn,
+        turn: MemoryPriority,
     ) -> Option<LoadFailure> {
         let (own_rank, own) = ranked(input, name, id)?;
         let size = |version: &Version, measured: Option<u64>| match own_rank {

@@ -79,7 +79,7 @@ impl World {
     }
 
     fn whole_of(&self, holder: usize) -> Holder {
-        let mut whole = Whole::default();
+        let mut whole = SnapshotAssembler::default();
         self.holders[holder].whole(self.now).for_each(|part| whole.add(&part));
         whole.finish(self.now).unwrap()
     }

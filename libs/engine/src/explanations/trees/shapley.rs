@@ -33,7 +33,7 @@ pub(super) struct ShapleyWalk<'a> {
 }
 
 /// The columns on the way to the current split.
-struct Way {
+struct DecisionPath {
     sides: Vec<Side>,
     from_row: usize,
     from_background: usize,
@@ -63,7 +63,7 @@ impl ShapleyWalk<'_> {
     /// Returns the value of each player as the sum over these background rows.
     pub(super) fn values(&self, background: Rows) -> Vec<f64> {
         let columns = self.players.iter().map(|player| player + 1).fold(self.row.len(), usize::max);
-        let mut way = Way {
+        let mut way = DecisionPath {
             sides: vec![Side::Either; columns],
             from_row: 0,
             from_background: 0,
@@ -75,7 +75,7 @@ impl ShapleyWalk<'_> {
         way.values
     }
 
-    fn below(&self, next: Branch, rows: Rows, way: &mut Way) -> Below {
+    fn below(&self, next: Branch, rows: Rows, way: &mut DecisionPath) -> Below {
         if rows == 0 {
             return Below::default();
         }

@@ -29,7 +29,7 @@ use crate::mapping::Mapping;
 use crate::model::{ColumnSpec, RowModel};
 use crate::quarantine::Quarantine;
 use crate::scoring::{RequestFailure, RowReceiver, RowScorer};
-use crate::source::PlacedBatch;
+use crate::source::LocatedBatch;
 use crate::{RowsError, cores};
 
 /// The first column of a replay's results, with each row's index among the chosen rows.
@@ -186,7 +186,7 @@ fn score(
     let index = Arc::new(Field::new(INDEX, DataType::Int64, true));
     if !is_whole {
         let kept = RecordBatch::try_new(Arc::new(Schema::new([index])), vec![indexes])?;
-        return scorer.answer(&PlacedBatch::new(rows, &kept)?).map(Ok);
+        return scorer.answer(&LocatedBatch::new(rows, &kept)?).map(Ok);
     }
     let answers = match scorer.answer_request(rows)? {
         Ok(answers) => answers,

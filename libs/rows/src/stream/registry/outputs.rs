@@ -49,16 +49,16 @@ impl OutputRanks {
 }
 
 /// The name and the rank of an output field.
-pub(super) type Placement = (String, usize);
+pub(super) type FieldRank = (String, usize);
 
 /// One output field of a prediction.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) struct OutputField {
     pub scalar: ScalarType,
     /// Follows from the signature and the declared kept fields, so it is the same for all messages.
-    pub declared: Placement,
+    pub declared: FieldRank,
     /// Follows from this message alone, as in plain JSON. Earlier releases registered their schemas by it.
-    pub observed: Placement,
+    pub observed: FieldRank,
 }
 
 /// Returns the fields of a prediction, and their values in the observed ranks. `declared` and `present` are the

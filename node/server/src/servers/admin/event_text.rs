@@ -404,7 +404,7 @@ mod tests {
     use starling_domain::models::{Origin, VersionSettings};
     use starling_domain::rollouts::RolloutOutcome;
     use starling_domain::rollouts::spec::{RolloutSpec, Strategy};
-    use starling_domain::routes::fence::{PendingNode, WhenCutOff, Witnesses};
+    use starling_domain::routes::fence::{FenceAcks, PendingNode, WhenCutOff};
     use starling_domain::{
         Addresses, ArtifactDigest, ClusterId, FeatureLevel, LogIndex, NodeId, NodeUuid, Signature,
     };
@@ -502,7 +502,7 @@ mod tests {
         let fence = |event, words| (Event::Route(RouteEvent::Fence(event)), words);
         let waits_for = vec![PendingNode { node: NodeId::new(1_003), why: "v5 is not loaded".to_owned() }];
         let all = weights(&[(5, 1_000_000)]);
-        let witnesses = Witnesses::default();
+        let witnesses = FenceAcks::default();
         vec![
             of(RouteEvent::RouteSet { model: model(), weights: all.clone() }, "eta: v5 gets 100%, before v4"),
             of(

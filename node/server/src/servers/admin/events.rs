@@ -10,7 +10,7 @@ use starling_control::inference_log::drift_words::shown_event;
 use starling_domain::rollouts::Weights;
 use starling_domain::{Event, EventClass, LogIndex, Ordinal, State};
 use starling_proto::admin::{EventRecord, EventsRequest};
-use starling_raft::log::history::{Gap, HistoryPage, HistoryRecord};
+use starling_raft::log::history::{HistoryGap, HistoryPage, HistoryRecord};
 use tokio::sync::mpsc;
 use tonic::{Code, Status};
 
@@ -173,7 +173,7 @@ async fn send_newest(
 }
 
 /// Stands for lost events. No filter leaves it out, since any of them might have matched.
-fn lost_record(gap: &Gap, around: &[HistoryRecord]) -> EventRecord {
+fn lost_record(gap: &HistoryGap, around: &[HistoryRecord]) -> EventRecord {
     EventRecord {
         log_index: gap.last_index(),
         wall_time_us: lost_time_us(gap, around),

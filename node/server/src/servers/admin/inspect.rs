@@ -33,7 +33,7 @@ pub(super) async fn inspect(
     caller: Caller,
     parts: impl Stream<Item = Result<PushVersionRequest, Status>> + Unpin,
 ) -> Result<InspectVersionResponse, Status> {
-    let (announced, mut upload) = push::take_in(&node, &caller, parts).await?;
+    let (announced, mut upload) = push::receive_artifact(&node, &caller, parts).await?;
     let file = upload.flushed_path().await.map_err(|error| artifact_status(&error))?;
     let Inspection { signature, classes, .. } = push::inspect(
         &node,
@@ -86,7 +86,7 @@ pub(super) async fn inspect_classes(
     caller: Caller,
     parts: impl Stream<Item = Result<PushVersionRequest, Status>> + Unpin,
 ) -> Result<InspectClassesResponse, Status> {
-    let (announced, mut upload) = push::take_in(&node, &caller, parts).await?;
+    let (announced, mut upload) = push::receive_artifact(&node, &caller, parts).await?;
     let file = upload.flushed_path().await.map_err(|error| artifact_status(&error))?;
     let own = own_classes(&node, &caller, file, announced.settings, None).await?;
     let state = lists::state(node.running()?, false, caller.timeout).await?.state;

@@ -22,7 +22,7 @@ use starling_raft::gossip::LivePeers;
 use starling_raft::health::ClusterHealth;
 use starling_raft::membership::is_non_voting;
 use starling_serving::placement::absence::{Absence, absences};
-use starling_serving::placement::availability::Outlook;
+use starling_serving::placement::availability::PlacementView;
 use starling_serving::routing::routing_table::VersionId;
 use tonic::Status;
 
@@ -79,7 +79,7 @@ pub(super) async fn models(
     let healthy = running.peers.health().borrow().healthy.clone();
     let view = running.inference.readiness_view();
     let absences = absences(&applied.state, &healthy, &view);
-    let outlook = Outlook::new(&applied.state, &live, &view).with_reports(&reports);
+    let outlook = PlacementView::new(&applied.state, &live, &view).with_reports(&reports);
     let models = models
         .into_iter()
         .map(|model| ModelWire {

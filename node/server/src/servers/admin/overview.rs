@@ -15,7 +15,7 @@ use starling_proto::admin::{OverviewRequest, OverviewResponse, SignalsRequest, S
 use starling_proto::peer::NodeReport;
 use starling_raft::cluster_node::ClusterNode;
 use starling_serving::placement::absence::absences;
-use starling_serving::placement::availability::Outlook;
+use starling_serving::placement::availability::PlacementView;
 use tonic::Status;
 
 use super::cluster::missing_voters;
@@ -81,7 +81,7 @@ async fn survey(
             return Ok(without_quorum(running, models, only, &format!("The last read failed: {error}")));
         }
     };
-    hear_everybody(running, &state).await;
+    wait_for_members(running, &state).await;
     let only = only
         .map(|name| lists::selected(&state, name, models))
         .transpose()?
@@ -165,7 +165,7 @@ async fn lost_targets(
     let unfit = rollback::unfit_targets(running, state, &models).await;
     let live = rollback::live_nodes(running);
     let view = running.inference.readiness_view();
-    let outlook = Outlook::new(state, &live, &view).with_reports(reports);
+    let outlook = PlacementView::new(state, &live, &view).with_reports(reports);
     models.into_iter().filter_map(|model| rollback::finding(&outlook, model, &unfit)).collect()
 }
 
@@ -214,7 +214,7 @@ pub(super) async fn signals(
 
 /// Waits until a node that has just started hears of the other members. Otherwise they would be reported as
 /// missing.
-async fn hear_everybody(running: &RunningNode, state: &State) {
+async fn wait_for_members(running: &RunningNode, state: &State) {
     let left = EVERYBODY_HEARD_WITHIN.saturating_sub(running.joined_at.elapsed());
     let mut health = running.peers.health();
     let everybody =

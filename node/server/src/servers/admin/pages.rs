@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use starling_domain::{EventClass, LogIndex, WallTime};
 use starling_raft::cluster_node::{ClusterNode, EventReader};
-use starling_raft::log::history::{Gap, HistoryError, HistoryPage, HistoryRecord, OlderEvents};
+use starling_raft::log::history::{HistoryError, HistoryGap, HistoryPage, HistoryRecord, OlderEvents};
 use tonic::Status;
 
 use crate::servers::node::RunningNode;
@@ -63,12 +63,12 @@ pub(super) async fn index_before(running: &RunningNode, time: WallTime) -> Resul
 }
 
 /// Describes a lost gap for people.
-pub(in crate::servers) fn lost_text(gap: &Gap) -> String {
+pub(in crate::servers) fn lost_text(gap: &HistoryGap) -> String {
     format!("{gap} are lost, because no node has them any more")
 }
 
 /// A time for the entry that stands for a lost gap: that of the first of these events after it, or else the present.
-pub(super) fn lost_time_us(gap: &Gap, records: &[HistoryRecord]) -> u64 {
+pub(super) fn lost_time_us(gap: &HistoryGap, records: &[HistoryRecord]) -> u64 {
     let later = records.iter().filter(|record| record.log_index.get() >= gap.last_index());
     let next = later.min_by_key(|record| record.log_index);
     next.map_or_else(starling_timing::unix_micros, |record| record.wall_time.as_unix_micros())

@@ -52,7 +52,7 @@ pub(super) struct Announcement {
 }
 
 /// Receives the file of a push or an inspection.
-pub(super) async fn take_in(
+pub(super) async fn receive_artifact(
     node: &Node,
     caller: &Caller,
     mut parts: impl Stream<Item = Result<PushVersionRequest, Status>> + Unpin,
@@ -79,7 +79,7 @@ pub(super) async fn push(
     parts: impl Stream<Item = Result<PushVersionRequest, Status>> + Unpin,
 ) -> Result<PushVersionResponse, Status> {
     let running = node.running()?;
-    let (announced, mut upload) = take_in(&node, &caller, parts).await?;
+    let (announced, mut upload) = receive_artifact(&node, &caller, parts).await?;
     let file = upload.flushed_path().await.map_err(|error| artifact_status(&error))?;
     let settings = announced.settings;
     let Inspection { signature, notice, process_bytes, native_bytes, packages, is_remote, contract, classes } =

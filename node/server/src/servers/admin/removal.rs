@@ -33,7 +33,7 @@ const VOTERS_KNOWN_WITHIN: Duration = Duration::from_secs(1);
 
 /// The data that only a member may have.
 #[derive(Debug, Clone, Default)]
-struct Holdings {
+struct UnreplicatedData {
     log: LogHoldings,
     /// The versions whose files no other running member has, as `model label`.
     versions: Vec<String>,
@@ -105,8 +105,10 @@ async fn carry_out(
     }
     let handed_over = hand_over(&node, member, if_safe).await;
     let state = running.consensus.linearize(caller.timeout).await.map_err(|error| read_status(&error))?.state;
-    let mut holdings =
-        Holdings { log: running.inference_log.holdings_of(member).await?, ..Holdings::default() };
+    let mut holdings = UnreplicatedData {
+        log: running.inference_log.holdings_of(member).await?,
+        ..UnreplicatedData::default()
+    };
     if !events.is_empty() {
         holdings.events = events.to_string();
     }
@@ -195,7 +197,7 @@ fn loses_rows(log: &LogHoldings) -> bool {
 }
 
 /// Describes each kind of data that the removal of the member may lose.
-fn at_risk(member: NodeId, Holdings { log, versions, events }: &Holdings) -> Vec<String> {
+fn at_risk(member: NodeId, UnreplicatedData { log, versions, events }: &UnreplicatedData) -> Vec<String> {
     let mut risks = Vec::new();
     if loses_rows(log) {
         let why = match log.handed_over {
@@ -262,10 +264,13 @@ mod tests {
 
     #[test]
     fn each_kind_of_loss_is_named() {
-        assert!(at_risk(NodeId::new(7), &Holdings::default()).is_empty());
+        assert!(at_risk(NodeId::new(7), &UnreplicatedData::default()).is_empty());
         let log = LogHoldings { models: ('a'..='g').map(String::from).collect(), ..LogHoldings::default() };
-        let holdings =
-            Holdings { log, versions: vec!["churn v1".to_owned()], events: "events 3 to 9".to_owned() };
+        let holdings = UnreplicatedData {
+            log,
+            versions: vec!["churn v1".to_owned()],
+            events: "events 3 to 9".to_owned(),
+        };
         assert_eq!(
             at_risk(NodeId::new(7), &holdings),
             [

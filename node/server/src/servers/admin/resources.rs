@@ -22,7 +22,7 @@ use starling_domain::{
 use starling_proto::admin::resources_server::Resources;
 use starling_proto::admin::test_alert_response::Reading;
 use starling_proto::admin::*;
-use starling_raft::log::history::{Gap, HistoryPage, HistoryRecord};
+use starling_raft::log::history::{HistoryGap, HistoryPage, HistoryRecord};
 use tokio::sync::mpsc::Sender;
 use tonic::{Result, Status};
 
@@ -491,7 +491,7 @@ async fn send_newest(
     Ok(())
 }
 
-fn lost_change(gap: &Gap, around: &[HistoryRecord]) -> ResourceChange {
+fn lost_change(gap: &HistoryGap, around: &[HistoryRecord]) -> ResourceChange {
     ResourceChange {
         log_index: gap.last_index(),
         happened: "lost".to_owned(),

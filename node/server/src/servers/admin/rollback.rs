@@ -9,7 +9,7 @@ use starling_control::alerts::{self, ObjectRef, Problem};
 use starling_domain::{Model, NodeId, Ordinal, State};
 use starling_proto::admin::Rollback;
 use starling_proto::peer::NodeReport;
-use starling_serving::placement::availability::{Availability, Outlook, TrafficChange};
+use starling_serving::placement::availability::{Availability, PlacementView, TrafficChange};
 use starling_serving::request_schema::RequestSchema;
 use starling_serving::routing::routing_table::VersionId;
 
@@ -94,7 +94,7 @@ pub(super) async fn unfit_targets(running: &RunningNode, state: &State, models: 
 }
 
 /// `None` if the model has no earlier version to return to.
-pub(super) fn describe(outlook: &Outlook<'_>, model: &Model, unfit: &UnfitTargets) -> Option<Rollback> {
+pub(super) fn describe(outlook: &PlacementView<'_>, model: &Model, unfit: &UnfitTargets) -> Option<Rollback> {
     let target = outlook.state.rollback_target(model)?;
     let label = model.versions.get(&target.ordinal)?.label.to_string();
     let freed = TrafficChange::to(outlook.state, model, target.ordinal).freed;
@@ -120,7 +120,7 @@ pub(super) fn describe(outlook: &Outlook<'_>, model: &Model, unfit: &UnfitTarget
 }
 
 /// The finding for a model whose rollback would be refused.
-pub(super) fn finding(outlook: &Outlook<'_>, model: &Model, unfit: &UnfitTargets) -> Option<Problem> {
+pub(super) fn finding(outlook: &PlacementView<'_>, model: &Model, unfit: &UnfitTargets) -> Option<Problem> {
     let Rollback { version, reason, .. } =
         describe(outlook, model, unfit).filter(|it| it.availability == LOST)?;
     let name = &model.name;

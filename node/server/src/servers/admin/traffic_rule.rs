@@ -10,7 +10,7 @@ use starling_domain::{
     Accepted, Command, Epoch, Model, ModelCommand, ModelName, NodeId, Ordinal, Rejection, RolloutCommand,
     RouteCommand, State, VersionRef,
 };
-use starling_serving::placement::availability::{Availability, Outlook, TrafficChange, coming_weight};
+use starling_serving::placement::availability::{Availability, PlacementView, TrafficChange, coming_weight};
 use starling_serving::placement::readiness_view::ReadinessView;
 use starling_serving::routing::routing_table::VersionId;
 use tokio::time::Instant;
@@ -65,7 +65,7 @@ pub(super) async fn propose(
         let live = live_nodes(running);
         let view = running.inference.readiness_view();
         let (verdicts, is_unprotected) = {
-            let outlook = Outlook::new(&state, &live, &view).with_reports(&reports);
+            let outlook = PlacementView::new(&state, &live, &view).with_reports(&reports);
             let judge = |ordinal: &Ordinal| (*ordinal, outlook.availability(&model, *ordinal, &change.freed));
             let verdicts =
                 change.gaining.iter().map(judge).filter(|(_, verdict)| *verdict != Availability::Loaded);
@@ -165,7 +165,7 @@ async fn in_place(
         let state = current_state(running, &caller).await;
         let live = live_nodes(running);
         let view = running.inference.readiness_view();
-        let outlook = Outlook::new(&state, &live, &view);
+        let outlook = PlacementView::new(&state, &live, &view);
         let verdicts = awaited.iter().map(|ordinal| (*ordinal, outlook.availability(&model, *ordinal, &[])));
         failure = verdicts
             .filter(|(_, verdict)| *verdict != Availability::Loaded)
@@ -216,7 +216,7 @@ async fn wait_for_attempts(
         let live = live_nodes(running);
         let view = Arc::clone(&views.borrow_and_update());
         let (is_settled, has_stragglers) = {
-            let outlook = Outlook::new(&state, &live, &view);
+            let outlook = PlacementView::new(&state, &live, &view);
             let nodes = |ordinal: Ordinal| {
                 outlook.nodes_of(model, ordinal).into_iter().map(move |node| (node, id_of(model, ordinal)))
             };
