@@ -309,9 +309,9 @@ mod tests {
     async fn a_delay_is_added_to_the_round_trip() {
         let (network, mut client, mut server) = connection().await;
         network.delay(SILENCE);
-        let began = Instant::now();
+        let started = Instant::now();
         passes(&mut client, &mut server).await;
         passes(&mut server, &mut client).await;
-        assert!(began.elapsed() >= SILENCE);
+        assert!(started.elapsed() >= SILENCE);
     }
 }

@@ -50,19 +50,19 @@ impl FromStr for NodeAddress {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("'{text}' is neither HOST:GRPC_PORT nor https://HOST:GRPC_PORT");
+        let invalid = || format!("'{text}' is neither HOST:GRPC_PORT nor https://HOST:GRPC_PORT");
         let (is_tls, rest, default_port) = match text.split_once("://") {
             Some(("https", rest)) => (true, rest, 443),
             Some(("http", rest)) => (false, rest, 80),
-            Some(_) => return Err(wrong()),
+            Some(_) => return Err(invalid()),
             None => (false, text, 8001),
         };
         let rest = rest.trim_end_matches('/');
-        let uri: Uri = format!("http://{rest}").parse().map_err(|_| wrong())?;
-        let host = uri.host().filter(|host| !host.is_empty()).ok_or_else(wrong)?;
-        let port = match rest.strip_prefix(host).ok_or_else(wrong)? {
+        let uri: Uri = format!("http://{rest}").parse().map_err(|_| invalid())?;
+        let host = uri.host().filter(|host| !host.is_empty()).ok_or_else(invalid)?;
+        let port = match rest.strip_prefix(host).ok_or_else(invalid)? {
             "" => default_port,
-            port => port.strip_prefix(':').and_then(|port| port.parse().ok()).ok_or_else(wrong)?,
+            port => port.strip_prefix(':').and_then(|port| port.parse().ok()).ok_or_else(invalid)?,
         };
         Ok(Self { is_tls, host: host.to_owned(), port })
     }
@@ -178,8 +178,8 @@ mod tests {
         {
             assert_eq!(typed.parse::<NodeAddress>().unwrap().to_string(), meant);
         }
-        for wrong in ["", ":1", "a:99999", "a/v2", "me@a", "ftp://a"] {
-            assert!(wrong.parse::<NodeAddress>().is_err(), "{wrong}");
+        for invalid in ["", ":1", "a:99999", "a/v2", "me@a", "ftp://a"] {
+            assert!(invalid.parse::<NodeAddress>().is_err(), "{invalid}");
         }
     }
 

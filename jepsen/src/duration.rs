@@ -30,8 +30,8 @@ mod tests {
     fn durations_have_a_unit_and_a_limit() {
         assert_eq!(parse("2m"), Ok(Duration::from_mins(2)));
         assert_eq!(parse("10"), Ok(Duration::from_secs(10)));
-        for wrong in ["", "m", "-1s", "500ms", "0s", "7h", "2 weeks", "99999999999999999999h"] {
-            assert!(parse(wrong).is_err(), "{wrong}");
+        for invalid in ["", "m", "-1s", "500ms", "0s", "7h", "2 weeks", "99999999999999999999h"] {
+            assert!(parse(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -146,7 +146,7 @@ impl StatusEvent {
     /// The error or the first problem, for people.
     pub fn summary(&self) -> String {
         match self.problems().next() {
-            Some(StatusFinding { signal, about, why }) => format!("{signal}, {about}: {why}"),
+            Some(StatusFinding { signal, about, why: reason }) => format!("{signal}, {about}: {reason}"),
             None if self.error.is_empty() => "nothing is wrong".to_owned(),
             None => self.error.clone(),
         }

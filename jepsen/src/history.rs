@@ -119,10 +119,10 @@ mod tests {
 
     #[test]
     fn a_repeated_fault_replaces_the_earlier_line() {
-        let began = FaultEvent { number: 3, cut: vec![(0, 1)], ..FaultEvent::default() };
-        let ended = FaultEvent { ended_ns: Some(9), ..began.clone() };
+        let started = FaultEvent { number: 3, cut: vec![(0, 1)], ..FaultEvent::default() };
+        let ended = FaultEvent { ended_ns: Some(9), ..started.clone() };
         let lines =
-            [began, ended.clone()].map(|fault| serde_json::to_string(&HistoryEvent::Fault(fault)).unwrap());
+            [started, ended.clone()].map(|fault| serde_json::to_string(&HistoryEvent::Fault(fault)).unwrap());
         assert_eq!(RunHistory::read(lines.join("\n").as_bytes()).unwrap().faults, [ended]);
     }
 

@@ -33,7 +33,7 @@ impl StreamVerdict {
     /// Whether there were messages, and all of them were answered correctly.
     pub fn is_exactly_once(&self) -> bool {
         let Self { answered, lost, doubled, early, strange } = self;
-        *answered > 0 && [lost, doubled, early, strange].iter().all(|wrong| wrong.is_empty())
+        *answered > 0 && [lost, doubled, early, strange].iter().all(|invalid| invalid.is_empty())
     }
 }
 

@@ -36,14 +36,14 @@ fn main() -> Result<(), Box<dyn Error>> {
     let options = HistoryOptions { segment_bytes: SEGMENT_BYTES, ..HistoryOptions::default() };
     let mut history = History::open(&folder, options)?;
 
-    let began = state.cluster.wall_time.as_unix_micros() - steps * STEP_MICROS;
+    let started = state.cluster.wall_time.as_unix_micros() - steps * STEP_MICROS;
     let mut records = Vec::new();
     for step in 0..steps {
         *last += 1;
         let context = EntryContext {
             log_index: LogIndex::new(*last),
             log_time: state.cluster.log_time.plus_micros(STEP_MICROS),
-            wall_time: WallTime::from_unix_micros(began + step * STEP_MICROS),
+            wall_time: WallTime::from_unix_micros(started + step * STEP_MICROS),
             principal: Principal::local(),
             request_id: RequestId::new(Uuid::from_u128(step.into())),
         };

@@ -328,14 +328,14 @@ impl Core {
     /// Waits for an election. Gives up with the reason at the deadline, or earlier if too few voters are
     /// there for an election to succeed.
     pub(crate) async fn wait_for_leader(&self, deadline: Instant) -> Result<(), String> {
-        let patience = self.timing.max_election_time();
+        let timeout = self.timing.max_election_time();
         loop {
             let Some(remaining) = time_until(deadline) else {
                 return Err(self.why_no_leader());
             };
             let mut status = self.status.clone();
             let elected = status.wait_for(|status| status.leader.is_some() && status.has_quorum);
-            match tokio::time::timeout(patience.min(remaining), elected).await {
+            match tokio::time::timeout(timeout.min(remaining), elected).await {
                 Ok(Ok(_)) => return Ok(()),
                 Ok(Err(_)) => return Err("Raft has stopped on this node".to_owned()),
                 Err(_) => {

@@ -49,10 +49,10 @@ fn main() -> Result<()> {
 
     let mut rounds = Rounds::default();
     for pass in 1..=3 {
-        let began = Instant::now();
+        let started = Instant::now();
         let counts = cluster.counts_of(|_| true);
         let traffic = Traffic { requests: counts.requests, ..Traffic::default() };
-        let merged = began.elapsed();
+        let merged = started.elapsed();
         let due: Vec<Arc<Rollout>> = log.state.rollouts.active().cloned().collect();
         let view = RoundInput {
             quality: &std::collections::BTreeMap::new(),
@@ -70,7 +70,7 @@ fn main() -> Result<()> {
         println!(
             "pass {pass}: {} rollouts in {:?} ({merged:?} to add up what the nodes counted), {commands} commands",
             looked.len(),
-            began.elapsed()
+            started.elapsed()
         );
     }
     Ok(())

@@ -151,9 +151,9 @@ impl Notifier {
         from: u64,
         history_due: Instant,
     ) -> std::io::Result<(Vec<HistoryRecord>, Option<u64>)> {
-        let patience = history_due.saturating_duration_since(Instant::now());
+        let timeout = history_due.saturating_duration_since(Instant::now());
         let (read, missing) =
-            match self.events.read(Some(EventClass::Audit), LogIndex::new(from), PAGE, patience).await {
+            match self.events.read(Some(EventClass::Audit), LogIndex::new(from), PAGE, timeout).await {
                 Ok(HistoryPage { records, lost }) => ((records, None), lost),
                 Err(HistoryError::Incomplete(_)) if !self.consensus.status().is_leader => {
                     return Err(std::io::Error::other(

@@ -27,7 +27,7 @@ impl FromStr for Percent {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || {
+        let invalid = || {
             format!(
                 "'{text}' is not a percentage from 0 to 100 with at most {FRACTION_DIGITS_MAX} decimals, as in 90% or 2.5%"
             )
@@ -36,13 +36,15 @@ impl FromStr for Percent {
         let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
         let digits_only = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
         if !digits_only(whole) || !digits_only(fraction) || fraction.len() > FRACTION_DIGITS_MAX {
-            return Err(wrong());
+            return Err(invalid());
         }
-        let whole: u32 = whole.parse().map_err(|_| wrong())?;
-        let fraction: u32 = format!("{fraction:0<FRACTION_DIGITS_MAX$}").parse().map_err(|_| wrong())?;
-        let ppm =
-            whole.checked_mul(PPM_PER_PERCENT).and_then(|ppm| ppm.checked_add(fraction)).ok_or_else(wrong)?;
-        PartsPerMillion::new(ppm).map(Self).map_err(|_| wrong())
+        let whole: u32 = whole.parse().map_err(|_| invalid())?;
+        let fraction: u32 = format!("{fraction:0<FRACTION_DIGITS_MAX$}").parse().map_err(|_| invalid())?;
+        let ppm = whole
+            .checked_mul(PPM_PER_PERCENT)
+            .and_then(|ppm| ppm.checked_add(fraction))
+            .ok_or_else(invalid)?;
+        PartsPerMillion::new(ppm).map(Self).map_err(|_| invalid())
     }
 }
 

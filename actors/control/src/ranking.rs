@@ -48,7 +48,9 @@ impl Ranking {
         let outputs = &signature.outputs;
         let served = &outputs[self.rules().served_score_in(outputs, classes)?.output].name;
         let doubt = self.rules().score_in(outputs, classes).err();
-        Ok(doubt.map(|why| format!("the items are ranked by the predicted class '{served}', because {why}")))
+        Ok(doubt.map(|reason| {
+            format!("the items are ranked by the predicted class '{served}', because {reason}")
+        }))
     }
 
     /// Checks the versions that may get requests. Others are left alone, so that an old one need not be deleted.
@@ -73,7 +75,9 @@ impl Ranking {
             } else {
                 rules.score_in(outputs, classes)
             };
-            score.map(drop).map_err(|why| format!("version '{}' cannot be ranked: {why}", version.label))
+            score
+                .map(drop)
+                .map_err(|reason| format!("version '{}' cannot be ranked: {reason}", version.label))
         })
     }
 }

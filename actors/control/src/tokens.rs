@@ -185,8 +185,8 @@ mod tests {
         assert_eq!((token.len(), has_valid_checksum(&token)), (40, true));
         assert_ne!(token, generate());
         let mistyped = token.replace(&token[9..10], if &token[9..10] == "a" { "b" } else { "a" });
-        for wrong in [&token[..39], &mistyped, "", PREFIX, "stl_ÄÖÜ"] {
-            assert!(!has_valid_checksum(wrong), "{wrong}");
+        for invalid in [&token[..39], &mistyped, "", PREFIX, "stl_ÄÖÜ"] {
+            assert!(!has_valid_checksum(invalid), "{invalid}");
         }
     }
 

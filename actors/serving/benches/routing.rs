@@ -245,14 +245,14 @@ fn counting(criterion: &mut Criterion) {
         let mut routed: Vec<_> = (0..4_096).map(|_| route(&table, request, || ids.next()).unwrap()).collect();
         let mut counted: u64 = 0;
         let mut count_some = |requests: u64| {
-            let began = Instant::now();
+            let started = Instant::now();
             for _ in 0..requests {
                 counted += 1;
                 let one = &mut routed[(counted % 4_096) as usize];
                 one.decision.arm = Some(Bucket::from_hash(counted.wrapping_mul(0x9e37_79b9_7f4a_7c15)));
                 counts.count(one, RequestOutcome::Answered(Duration::from_micros(300 + counted % 64)));
             }
-            let took = began.elapsed();
+            let took = started.elapsed();
             counts.drawn.read();
             counts.exposures.collect();
             took

@@ -399,10 +399,10 @@ fn one_replica_on_three_nodes_is_answered_by_every_node_and_survives_a_drain_and
                 answered_by(&response) == holder
             })
     });
-    let wrong = raw_request("x", "FP32", &[1, 3], fp32_bytes(&[1.0; 3]));
-    let wrong = ModelInferRequest { model_name: "digits".into(), ..wrong };
+    let invalid = raw_request("x", "FP32", &[1, 3], fp32_bytes(&[1.0; 3]));
+    let invalid = ModelInferRequest { model_name: "digits".into(), ..invalid };
     let elsewhere = nodes.iter().find(|node| node.id() != holder).unwrap();
-    let refused = elsewhere.infer(wrong, context()).unwrap_err();
+    let refused = elsewhere.infer(invalid, context()).unwrap_err();
     assert!(matches!(refused, InferError::InvalidArgument(_)), "{refused:?}");
 
     nodes[0].propose(Command::Member(MemberCommand::Drain { node_id: holder }));
@@ -565,9 +565,9 @@ fn assert_forwards_directly(tls: [PeerTls; 3]) {
         }
         answered.len() == 2
     });
-    let wrong = raw_request("x", "FP32", &[1, 3], fp32_bytes(&[1.0; 3]));
-    let wrong = ModelInferRequest { model_name: "digits".into(), ..wrong };
-    let refused = asked.infer_on_core(wrong).unwrap_err();
+    let invalid = raw_request("x", "FP32", &[1, 3], fp32_bytes(&[1.0; 3]));
+    let invalid = ModelInferRequest { model_name: "digits".into(), ..invalid };
+    let refused = asked.infer_on_core(invalid).unwrap_err();
     assert!(matches!(refused, InferError::InvalidArgument(_)), "{refused:?}");
 
     let before = (asked.forwarded_by("short"), asked.forwarded_by("ordinary"));

@@ -304,9 +304,9 @@ impl PendingLogEntry<'_> {
             pending.sink.take_surely(CaptureEntry::Prediction(captured)),
         );
         let recorded = Box::pin(recorded).await;
-        let why = match recorded {
+        let reason = match recorded {
             Ok(Ok(Ok(()))) => return Ok(()),
-            Ok(Ok(Err(why))) => why,
+            Ok(Ok(Err(reason))) => reason,
             Ok(Err(_)) => "the inference log is closed".to_owned(),
             Err(_) => format!("the disk has not taken it within {RECORDED_WITHIN:?}"),
         };
@@ -315,7 +315,7 @@ impl PendingLogEntry<'_> {
             return Ok(());
         }
         Err(InferError::Unavailable(format!(
-            "the answer is held back, because this model's predictions must be recorded and this one cannot be: {why}"
+            "the answer is held back, because this model's predictions must be recorded and this one cannot be: {reason}"
         )))
     }
 

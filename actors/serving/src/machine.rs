@@ -162,9 +162,9 @@ mod tests {
     #[test]
     fn the_share_is_that_of_the_last_minute() {
         let mut machine = Machine::default();
-        let began = Instant::now();
+        let started = Instant::now();
         let mut look = |seconds: u64, busy_seconds: f64| {
-            machine.share(began + Duration::from_secs(seconds), Cpu { busy_seconds, processors: 2.0 })
+            machine.share(started + Duration::from_secs(seconds), Cpu { busy_seconds, processors: 2.0 })
         };
         assert_eq!(look(0, 100.0), None);
         assert_eq!(look(10, 105.0), Some(0.25));

@@ -306,7 +306,7 @@ mod tests {
     #[test]
     fn the_last_whole_report_stays_until_a_newer_one_arrives() {
         let mut latest = LatestReports::new();
-        let began = Instant::now();
+        let started = Instant::now();
         for (second, is_whole, is_news, kept) in [
             (0, false, true, None),
             (1, true, true, Some(1)),
@@ -314,12 +314,12 @@ mod tests {
             (3, true, false, Some(1)),
             (4, true, true, Some(4)),
         ] {
-            let now = began + Duration::from_secs(second);
+            let now = started + Duration::from_secs(second);
             let windows = if is_whole { vec![Window::default()] } else { Vec::new() };
             let report = NodeReport { node_id: 1, sequence: second, windows, ..NodeReport::default() };
             keep(&mut latest, report, now, |_| is_news);
             let Latest { heard, whole } = &latest[&NodeId::new(1)];
-            let whole = whole.as_ref().map(|(at, report)| ((*at - began).as_secs(), report.sequence));
+            let whole = whole.as_ref().map(|(at, report)| ((*at - started).as_secs(), report.sequence));
             assert_eq!((*heard == now, whole), (is_news, kept.map(|kept| (kept, kept))), "after {second} s");
         }
     }

@@ -131,13 +131,13 @@ mod tests {
     #[test]
     fn what_is_no_whole_number_is_refused_by_name() {
         for key in ["priority", "timeout"] {
-            for wrong in [
+            for invalid in [
                 ParameterChoice::Int64Param(-1),
                 ParameterChoice::StringParam("1".into()),
                 ParameterChoice::DoubleParam(1.5),
                 ParameterChoice::BoolParam(true),
             ] {
-                let refused = read(&three_classes(), key, wrong).unwrap_err();
+                let refused = read(&three_classes(), key, invalid).unwrap_err();
                 assert!(matches!(&refused, InferError::InvalidArgument(text) if text.contains(key)));
             }
         }

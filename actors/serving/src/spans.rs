@@ -79,7 +79,7 @@ impl SpanQueue {
         &self,
         caller: Traceparent,
         trace_state: Option<Arc<str>>,
-        began: Instant,
+        started: Instant,
         work: SpanWork,
     ) -> Box<OpenSpan> {
         Box::new(OpenSpan {
@@ -87,7 +87,7 @@ impl SpanQueue {
             span_id: rand::random(),
             parent_id: caller.span_id,
             trace_state,
-            began,
+            began: started,
             work,
             routed: OnceLock::new(),
             code: OnceLock::new(),
@@ -148,13 +148,13 @@ impl OpenSpan {
     pub(crate) fn add_run(&self, answer: &TimedResponse) {
         let ran = answer.compute_input + answer.compute_infer + answer.compute_output;
         let ended = answer.answered_at;
-        let began = ended.checked_sub(ran).unwrap_or(ended).max(self.began);
-        let queued = began.checked_sub(answer.queue).unwrap_or(began).max(self.began);
-        self.add_part(SpanWork::Queue, queued, began);
-        self.add_part(SpanWork::Run { batch_rows: answer.batch_rows }, began, ended);
+        let started = ended.checked_sub(ran).unwrap_or(ended).max(self.began);
+        let queued = started.checked_sub(answer.queue).unwrap_or(started).max(self.began);
+        self.add_part(SpanWork::Queue, queued, started);
+        self.add_part(SpanWork::Run { batch_rows: answer.batch_rows }, started, ended);
     }
 
-    fn add_part(&self, work: SpanWork, began: Instant, ended: Instant) {
+    fn add_part(&self, work: SpanWork, started: Instant, ended: Instant) {
         let trace_id = self.trace_id;
         let span_id = rand::random();
         let parent_id = self.span_id;
@@ -163,7 +163,7 @@ impl OpenSpan {
             span_id,
             parent_id,
             trace_state: self.trace_state.clone(),
-            began,
+            began: started,
             ended,
             work,
             routed: None,

@@ -53,12 +53,12 @@ impl<'a> Injector<'a> {
         duration: Duration,
         tell: impl Fn(&FaultEvent),
     ) -> Result<bool> {
-        let began = Instant::now();
+        let started = Instant::now();
         let deadline_ns = self.recorder.now_ns() + HEAL_BOUND_NS;
         let is_clean = self.wait(deadline_ns, |history| clean_ns(history, &self.members, 0).is_some()).await;
         ensure!(is_clean, "the new cluster reports problems before any fault; its history has them");
         for (number, step) in steps.iter().enumerate() {
-            tokio::time::sleep_until(began + Duration::from_secs(step.at_s)).await;
+            tokio::time::sleep_until(started + Duration::from_secs(step.at_s)).await;
             self.wait(self.recorder.now_ns() + VOTES_LIMIT_NS, |history| self.are_votes_in_place(history))
                 .await;
             let fault =
@@ -73,7 +73,7 @@ impl<'a> Injector<'a> {
                 }
             }
         }
-        tokio::time::sleep_until(began + duration).await;
+        tokio::time::sleep_until(started + duration).await;
         Ok(self.ensure_running().inspect_err(|error| self.report(error)).is_ok())
     }
 
@@ -158,9 +158,9 @@ impl<'a> Injector<'a> {
     /// makes a run longer instead of making it fail.
     async fn hold(&self, step: &FaultStep, fault: &FaultEvent) {
         let applied_ns = self.recorder.now_ns();
-        let lasts = Duration::from_secs(step.lasts_s);
-        sleep(lasts).await;
-        let is_lasting = lasts >= Duration::from_nanos(WRITE_BOUND_NS);
+        let duration = Duration::from_secs(step.lasts_s);
+        sleep(duration).await;
+        let is_lasting = duration >= Duration::from_nanos(WRITE_BOUND_NS);
         if is_lasting && self.recorder.read(|history| leaves_a_majority(history, fault)) {
             self.wait(applied_ns + DEPLOY_BOUND_NS, |history| has_deployed(history, fault)).await;
         }

@@ -34,20 +34,20 @@ fn encode(data: &Value, datatype: &str, bytes: &mut Vec<u8>) -> Result<()> {
     if let Value::Array(items) = data {
         return items.iter().try_for_each(|item| encode(item, datatype, bytes));
     }
-    let wrong = || format!("{data} is not of type {datatype}");
+    let invalid = || format!("{data} is not of type {datatype}");
     // NaN and the infinities are written as strings.
-    let float = || data.as_f64().or_else(|| data.as_str()?.parse().ok()).with_context(wrong);
+    let float = || data.as_f64().or_else(|| data.as_str()?.parse().ok()).with_context(invalid);
     let integer_bits = datatype.trim_start_matches('U').strip_prefix("INT").map(str::parse::<usize>);
     match (datatype, integer_bits) {
         (_, Some(Ok(bits @ (8 | 16 | 32 | 64)))) => {
-            let number = data.as_number().and_then(serde_json::Number::as_i128).with_context(wrong)?;
+            let number = data.as_number().and_then(serde_json::Number::as_i128).with_context(invalid)?;
             bytes.extend(&number.to_le_bytes()[..bits / 8]);
         }
         ("FP32", _) => bytes.extend((float()? as f32).to_le_bytes()),
         ("FP64", _) => bytes.extend(float()?.to_le_bytes()),
-        ("BOOL", _) => bytes.push(data.as_bool().with_context(wrong)?.into()),
+        ("BOOL", _) => bytes.push(data.as_bool().with_context(invalid)?.into()),
         ("BYTES", _) => {
-            let text = data.as_str().with_context(wrong)?;
+            let text = data.as_str().with_context(invalid)?;
             bytes.extend(u32::try_from(text.len())?.to_le_bytes());
             bytes.extend(text.as_bytes());
         }

@@ -68,7 +68,7 @@ pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
 
     let ill = Load::start(&cluster.targets(), digits::read(&site.models)?, GENTLE, "ill");
     state(&mut cluster, "pending", FIRES_WITHIN).await?;
-    let began = Instant::now();
+    let started = Instant::now();
     let first = kill_the_leader(&mut cluster).await?;
     wait::until("people to be told", FIRES_WITHIN, || async {
         ensure!(!oncall.received().is_empty() && !people.received().is_empty(), "nobody was");
@@ -77,7 +77,7 @@ pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
     .await?;
     report.info(
         "from pending to the first word, over a killed leader",
-        format!("{:.1} s", began.elapsed().as_secs_f64()),
+        format!("{:.1} s", started.elapsed().as_secs_f64()),
     );
     back(&mut cluster, first).await?;
     let second = kill_the_leader(&mut cluster).await?;

@@ -40,7 +40,7 @@ pub async fn run(site: &TestPaths, seed: u64) -> Result<ChaosReport> {
     // A second run would append its rows.
     job.declare(&mut cluster, "append").await?;
     let mut runs = request_everywhere(&cluster).await?;
-    let began = Instant::now();
+    let started = Instant::now();
 
     let mut faults = JobFault::ALL.to_vec();
     faults.shuffle(&mut random);
@@ -59,7 +59,7 @@ pub async fn run(site: &TestPaths, seed: u64) -> Result<ChaosReport> {
     job.finish(&mut cluster, &mut report).await?;
     runs.extend(request_everywhere(&cluster).await?);
     report.check("runs that the repeated request has named", runs.len().to_string(), runs.len() == 1);
-    report.info("from the start to the end", format!("{:.0} s", began.elapsed().as_secs_f64()));
+    report.info("from the start to the end", format!("{:.0} s", started.elapsed().as_secs_f64()));
     if !report.passed() {
         tracing::warn!(
             described = starling(&mut cluster, &["describe", "job", "lake"]).await?,

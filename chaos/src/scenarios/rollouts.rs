@@ -202,14 +202,14 @@ fn table(outcomes: &[Outcome]) -> String {
     table.load_style(UTF8_FULL_CONDENSED).set_header(["strategy", "ended", "after", "because"]);
     for outcome in outcomes {
         let last = outcome.happenings.iter().rev().find(|happening| happening.kind == "RolloutFinished");
-        let (ending, why) = last
+        let (ending, reason) = last
             .map(|last| (last.said.ending.clone().unwrap_or_default(), last.said.why.clone()))
             .unwrap_or_default();
         table.add_row([
             outcome.play.strategy.to_owned(),
             ending,
             format!("{:.1} s", outcome.took.as_secs_f64()),
-            why,
+            reason,
         ]);
     }
     table.to_string()

@@ -75,7 +75,7 @@ async fn steps_are_neither_hurried_nor_delayed_when_clocks_jump_by_hours() -> Re
     let rest = "to: v3, interval: 200ms, gates: [{ errorRate: { max: 20% } }]";
     let manifest =
         manifest(&cluster, "try", &format!("strategy: {{ canary: {{ steps: [{steps}] }} }}, {rest}"))?;
-    let began = Instant::now();
+    let started = Instant::now();
     apply(&mut cluster, &manifest).await?;
     for (advanced, hours) in [(1, 1), (2, -1)] {
         happened(&mut cluster, "try", "RolloutAdvanced", advanced, HANG_LIMIT).await?;
@@ -84,7 +84,7 @@ async fn steps_are_neither_hurried_nor_delayed_when_clocks_jump_by_hours() -> Re
         clocks.shift((leader + 1) % cluster.nodes().len(), -5 * hours * HOUR_SECONDS)?;
     }
     let happenings = over(&mut cluster, "try", HANG_LIMIT).await?;
-    let took = began.elapsed();
+    let took = started.elapsed();
 
     each_step_once(&happenings)?;
     assert_eq!(happenings.last().context("an end")?.said.ending.as_deref(), Some("promoted"));

@@ -126,9 +126,9 @@ async fn knows(cluster: &mut TestCluster, expected: u64) -> Result<()> {
 
 /// Waits for slices to pass, since log time cannot be accelerated.
 async fn slices_pass(slices: u32) -> Result<()> {
-    let began = Instant::now();
+    let started = Instant::now();
     wait::until("time to pass", SETTLE_LIMIT, || async {
-        ensure!(began.elapsed() >= SLICE * slices);
+        ensure!(started.elapsed() >= SLICE * slices);
         Ok(())
     })
     .await

@@ -98,10 +98,10 @@ async fn once_a_switch_is_said_to_be_done_no_node_answers_by_older_weights() -> 
     }
     let mut took = Vec::new();
     for round in 0..20 {
-        let began = Instant::now();
+        let started = Instant::now();
         let version = if round % 2 == 0 { "v2" } else { "v1" };
         let switched = admin.set_route(MODEL, &[(version, WHOLE)]).await?;
-        took.push(began.elapsed());
+        took.push(started.elapsed());
         ensure!(switched.changed, "round {round} changed nothing");
         done.store(switched.log_index, Ordering::SeqCst);
         if let Some(ended) = callers.try_join_next() {

@@ -43,13 +43,13 @@ async fn a_candidate_that_breaks_after_thousands_of_good_answers_is_judged_by_it
     let gates = "retryOnStable: true, gates: [{ errorRate: { max: 20%, window: 3s } }]";
     let plan = format!("to: late, strategy: {{ canary: {{ steps: {steps} }} }}, {gates}");
     begin(&mut cluster, "late", &plan).await?;
-    let began = tokio::time::Instant::now();
+    let started = tokio::time::Instant::now();
     wait::until("thousands of good answers, over more than a window", HANG_LIMIT, || async {
         let good = load.ledger()?.served_in("black", "late").count;
         ensure!(
-            good >= GOOD && began.elapsed() > Duration::from_secs(6),
+            good >= GOOD && started.elapsed() > Duration::from_secs(6),
             "{good} after {:?}",
-            began.elapsed()
+            started.elapsed()
         );
         Ok(())
     })

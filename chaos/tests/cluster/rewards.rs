@@ -100,8 +100,11 @@ async fn a_version_that_makes_people_wait_longer_is_taken_back_whatever_else_it_
     };
     let last = end_of(&mut cluster, "waits", seconds).await?;
     assert_eq!(last.said.ending.as_deref(), Some("rolledBack"));
-    let why = &last.said.why;
-    assert!(why.starts_with("guardrail wait: v3 is ") && why.contains(" worse than the control ("), "{why}");
+    let reason = &last.said.why;
+    assert!(
+        reason.starts_with("guardrail wait: v3 is ") && reason.contains(" worse than the control ("),
+        "{reason}"
+    );
     Ok(())
 }
 

@@ -78,9 +78,9 @@ pub(crate) async fn trips_for(client: &InferClient, time: Duration) -> Result<i6
         // All three runs must take that long, since a single one may have been delayed.
         let mut took_long = true;
         for _ in 0..3 {
-            let began = Instant::now();
+            let started = Instant::now();
             client.infer(loop_request(trips)).await?;
-            took_long &= began.elapsed() >= time;
+            took_long &= started.elapsed() >= time;
         }
         if took_long {
             return Ok(trips);
@@ -201,11 +201,11 @@ async fn a_loop_without_end_holds_up_nobody_else_on_its_core() -> Result<()> {
     let hanging: Vec<_> = hanging.collect();
     while !hanging.iter().all(tokio::task::JoinHandle::is_finished) {
         for client in &clients {
-            let began = Instant::now();
+            let started = Instant::now();
             client.infer(healthy_request()).await.context("the healthy model")?;
             client.server_ready().await.context("whether the node is ready")?;
             ensure!(get(rest, "/v2/health/live")? == 200, "the node does not live");
-            ensure!(began.elapsed() < PROMPT, "that took {:?}", began.elapsed());
+            ensure!(started.elapsed() < PROMPT, "that took {:?}", started.elapsed());
         }
     }
     for hanging in hanging {

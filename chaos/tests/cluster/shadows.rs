@@ -92,15 +92,15 @@ async fn what_a_shadow_sees_on_all_nodes_is_compared_counted_and_shown() -> Resu
     admin.set_shadows(MODEL, vec![shadow("same"), shadow("wrong")]).await?;
     let load = Load::start(&cluster.targets(), digits::read(&site.models)?, LOAD, "all");
     let same = counts(&mut cluster, "same", "300 comparisons", |found| found.compared >= 300).await?;
-    let wrong = counts(&mut cluster, "wrong", "300 comparisons", |found| found.compared >= 300).await?;
+    let invalid = counts(&mut cluster, "wrong", "300 comparisons", |found| found.compared >= 300).await?;
     let ledger = load.stop().await?;
 
     assert_eq!((ledger.failures(), ledger.answered), (0, ledger.sent), "{:?}", ledger.failed);
     assert_eq!(ledger.served_in("all", "v1").count, ledger.answered, "a shadow answers nobody");
     assert_eq!((same.agreed, same.errors), (same.compared, 0), "{same:?}");
     assert!(same.outputs.iter().all(|output| output.agreed == output.compared), "{same:?}");
-    assert!(wrong.agreed * 2 < wrong.compared, "{wrong:?}");
-    for found in [same, wrong] {
+    assert!(invalid.agreed * 2 < invalid.compared, "{invalid:?}");
+    for found in [same, invalid] {
         assert_eq!(found.copies, found.compared + found.errors + found.dropped.values().sum::<u64>());
     }
 

@@ -36,10 +36,10 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
     let least = least_errors + must_count(RequestOutcome::Answered);
     let mut violations = Vec::new();
     for CountReading { at_ns, source, requests, errors, is_final, error } in &history.counts {
-        let mut wrong =
+        let mut invalid =
             |what: String| violations.push(Violation { at_ns: *at_ns, what: format!("the {source} {what}") });
         if !error.is_empty() {
-            wrong(format!("could not be read: {error}"));
+            invalid(format!("could not be read: {error}"));
             continue;
         }
         let sent = || history.asked.iter().filter(|request| request.called_ns <= *at_ns);
@@ -51,10 +51,10 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
         for (name, counted, least, most) in bounds {
             match counted {
                 Some(counted) if counted > most => {
-                    wrong(format!("has {counted} {name}, and there were at most {most}"))
+                    invalid(format!("has {counted} {name}, and there were at most {most}"))
                 }
                 Some(counted) if *is_final && counted < least => {
-                    wrong(format!("has {counted} {name}, and at least {least} must count"));
+                    invalid(format!("has {counted} {name}, and at least {least} must count"));
                 }
                 _ => {}
             }

@@ -16,8 +16,8 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
             violations.push(Violation { at_ns: reward.called_ns, what });
         }
     }
-    let wrong = history.outputs.iter().filter(|output| !output.is_correct);
-    violations.extend(wrong.map(|output| Violation { at_ns: output.at_ns, what: output.what.clone() }));
+    let invalid = history.outputs.iter().filter(|output| !output.is_correct);
+    violations.extend(invalid.map(|output| Violation { at_ns: output.at_ns, what: output.what.clone() }));
     let rewards = format!("{} rewards were sent twice and credited", credited.len());
     let outputs = history.outputs.iter().map(|output| output.what.clone());
     let summary = std::iter::once(rewards).chain(outputs).collect::<Vec<_>>().join("; ");

@@ -33,8 +33,8 @@ pub(super) async fn watch_status(shared: Arc<Shared>, node: Arc<TargetNode>) {
     }
 }
 
-fn finding(wire::Finding { signal, about, why, .. }: wire::Finding) -> StatusFinding {
-    StatusFinding { signal, about, why }
+fn finding(wire::Finding { signal, about, why: reason, .. }: wire::Finding) -> StatusFinding {
+    StatusFinding { signal, about, why: reason }
 }
 
 /// Records each change of the leader or the voters that the node reports.

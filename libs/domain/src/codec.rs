@@ -341,8 +341,8 @@ mod tests {
             let bytes = freeze(&written);
             assert_eq!(read(&bytes).unwrap(), (written, bytes.len()));
         }
-        let mut wrong = freeze(&vec![7_u64]);
-        wrong[..8].copy_from_slice(&1_000_000_u64.to_be_bytes());
-        assert!(matches!(read(&wrong), Err(CodecError::Damaged { what: "state", .. })));
+        let mut invalid = freeze(&vec![7_u64]);
+        invalid[..8].copy_from_slice(&1_000_000_u64.to_be_bytes());
+        assert!(matches!(read(&invalid), Err(CodecError::Damaged { what: "state", .. })));
     }
 }

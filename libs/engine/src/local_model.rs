@@ -394,8 +394,8 @@ impl LocalModel {
         let rows_max = self.rows_max.min(self.run_bytes() / row_bytes.max(1));
         let mut run = |rows: CheckedRequest| {
             let rows = Arc::new(rows);
-            let began = Instant::now();
-            Ok((respond(&self.signature, &rows, &self.run_whole(&rows)?, None), began.elapsed()))
+            let started = Instant::now();
+            Ok((respond(&self.signature, &rows, &self.run_whole(&rows)?, None), started.elapsed()))
         };
         let mut runner = ModelRunner { rows_max, call_time_max: Duration::MAX, run: &mut run };
         explainer.explain(request, seed, &mut runner)

@@ -109,9 +109,9 @@ fn with_custom_operators(
 ) -> Result<SessionBuilder, String> {
     for library in runtime.custom_op_libraries() {
         builder = builder.with_operator_library(library).map_err(|error| {
-            let why = error.to_string();
-            let advice = if why.contains("undefined symbol") { "; `preload_libraries` (STARLING_PRELOAD_LIBRARIES) names those that it expects to find, such as libpython" } else { "" };
-            format!("the library of custom operators {} cannot be loaded: {why}{advice}", library.display())
+            let reason = error.to_string();
+            let advice = if reason.contains("undefined symbol") { "; `preload_libraries` (STARLING_PRELOAD_LIBRARIES) names those that it expects to find, such as libpython" } else { "" };
+            format!("the library of custom operators {} cannot be loaded: {reason}{advice}", library.display())
         })?;
     }
     Ok(builder)

@@ -11,7 +11,7 @@ use crate::source::as_json;
 
 /// Checks that a message is a JSON object.
 pub fn object(message: &[u8]) -> Result<Json<'_>, String> {
-    let why = match (Json::parse(message), message) {
+    let reason = match (Json::parse(message), message) {
         (Ok(json), _) if json.kind() == JsonKind::Object => return Ok(json),
         (Ok(json), _) => format!(", but {}", json.kind().in_words()),
         // Confluent's serializers write a magic byte and the id of the schema first.
@@ -19,7 +19,7 @@ pub fn object(message: &[u8]) -> Result<Json<'_>, String> {
         (Err(SyntaxError::NotUtf8(error)), _) => format!(": {error}"),
         (Err(SyntaxError::NotJson(error)), _) => format!(": {error}"),
     };
-    Err(format!("it is no JSON object{why}"))
+    Err(format!("it is no JSON object{reason}"))
 }
 
 /// The part of a message that holds the row, such as `after` or `payload.after` in messages of Debezium.
@@ -63,10 +63,10 @@ mod tests {
     #[test]
     fn a_value_with_a_schema_id_points_to_the_registry() {
         let message = b"\0\0\0\0\x07\x06p-1";
-        for why in [object(message).unwrap_err(), row(message, "after").unwrap_err()] {
+        for reason in [object(message).unwrap_err(), row(message, "after").unwrap_err()] {
             assert!(
-                why.starts_with("it is no JSON object") && why.contains("set schema.registry.url"),
-                "{why}"
+                reason.starts_with("it is no JSON object") && reason.contains("set schema.registry.url"),
+                "{reason}"
             );
         }
     }

@@ -276,8 +276,8 @@ impl RowScorer {
         );
         let converted = match to_tensors::convert(rows, &inputs, &self.mapping.feeds, &mut 0)? {
             Ok(converted) => converted,
-            Err(wrong) => {
-                let (column, reason) = wrong.into_values().next().unwrap_or_default();
+            Err(invalid) => {
+                let (column, reason) = invalid.into_values().next().unwrap_or_default();
                 return refused(format!("column '{column}': {reason}"));
             }
         };

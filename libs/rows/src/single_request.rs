@@ -95,8 +95,8 @@ pub async fn read(path: &Path, inputs: &[ColumnSpec], rows_max: usize) -> Result
             format!("the model does not take {rows} rows at once; `starling run` scores them one by one");
         return Err(RowsError::file(name, reason));
     }
-    let values = to_tensors::convert(&batch, inputs, &mapping.feeds, &mut 0)?.map_err(|wrong| {
-        let (row, (column, reason)) = wrong.into_iter().next().unwrap_or_default();
+    let values = to_tensors::convert(&batch, inputs, &mapping.feeds, &mut 0)?.map_err(|invalid| {
+        let (row, (column, reason)) = invalid.into_iter().next().unwrap_or_default();
         RowsError::Refused(format!("{}, column '{column}': {reason}", first.origin(row)))
     })?;
     if values.iter().any(|values| values.alike_from(0, batch.num_rows()) < batch.num_rows()) {

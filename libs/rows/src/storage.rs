@@ -85,11 +85,11 @@ impl ObjectBucket {
         address: &'a str,
         overrides: &[(String, String)],
     ) -> Result<(Self, &'a str), RowsError> {
-        let wrong = |reason: &dyn ToString| RowsError::file(address, reason.to_string());
+        let invalid = |reason: &dyn ToString| RowsError::file(address, reason.to_string());
         let begin = address.find("://").map_or(0, |place| place + 3);
         let (name, path) = address[begin..].split_once('/').unwrap_or_else(|| (&address[begin..], ""));
-        let url = Url::parse(&format!("{}{name}/", &address[..begin])).map_err(|error| wrong(&error))?;
-        let store = cached_store(&url, overrides).map_err(|error| wrong(&error))?;
+        let url = Url::parse(&format!("{}{name}/", &address[..begin])).map_err(|error| invalid(&error))?;
+        let store = cached_store(&url, overrides).map_err(|error| invalid(&error))?;
         Ok((Self { url, store }, path))
     }
 }
@@ -234,10 +234,10 @@ impl FileHandle {
         match self {
             Self::Remote { bucket, path, .. } => Ok((bucket.clone(), path.clone())),
             Self::Local(path) => {
-                let wrong = |error: &dyn ToString| RowsError::file(path.display(), error.to_string());
-                let real = fs::canonicalize(path).map_err(|error| wrong(&error))?;
-                let url = Url::parse("file:///").map_err(|error| wrong(&error))?;
-                let path = StorePath::from_absolute_path(real).map_err(|error| wrong(&error))?;
+                let invalid = |error: &dyn ToString| RowsError::file(path.display(), error.to_string());
+                let real = fs::canonicalize(path).map_err(|error| invalid(&error))?;
+                let url = Url::parse("file:///").map_err(|error| invalid(&error))?;
+                let path = StorePath::from_absolute_path(real).map_err(|error| invalid(&error))?;
                 Ok((ObjectBucket { url, store: Arc::new(LocalFileSystem::new()) }, path))
             }
         }
@@ -282,13 +282,13 @@ pub(crate) struct Folder {
 impl Folder {
     /// Opens a folder. A local folder is created if it does not exist.
     pub(crate) fn open(address: &str) -> Result<Self, RowsError> {
-        let wrong = |error: &dyn ToString| RowsError::file(address, error.to_string());
+        let invalid = |error: &dyn ToString| RowsError::file(address, error.to_string());
         let name = address.trim_end_matches('/').to_owned();
         if is_in_bucket(address) {
             let (bucket, path) = ObjectBucket::new(address)?;
             let path = path.trim_end_matches('/');
-            let url = bucket.url.join(&format!("{path}/")).map_err(|error| wrong(&error))?;
-            let prefix = StorePath::parse(path).map_err(|error| wrong(&error))?;
+            let url = bucket.url.join(&format!("{path}/")).map_err(|error| invalid(&error))?;
+            let prefix = StorePath::parse(path).map_err(|error| invalid(&error))?;
             return Ok(Self {
                 name,
                 url,
@@ -298,10 +298,10 @@ impl Folder {
         }
         let path = Path::new(address);
         require_allowed(path)?;
-        fs::create_dir_all(path).map_err(|error| wrong(&error))?;
-        let real = fs::canonicalize(path).map_err(|error| wrong(&error))?;
-        let url = Url::from_directory_path(&real).map_err(|()| wrong(&"it has no address"))?;
-        let store = LocalFileSystem::new_with_prefix(&real).map_err(|error| wrong(&error))?;
+        fs::create_dir_all(path).map_err(|error| invalid(&error))?;
+        let real = fs::canonicalize(path).map_err(|error| invalid(&error))?;
+        let url = Url::from_directory_path(&real).map_err(|()| invalid(&"it has no address"))?;
+        let store = LocalFileSystem::new_with_prefix(&real).map_err(|error| invalid(&error))?;
         let store = Arc::new(store.with_automatic_cleanup(true));
         Ok(Self { name, url, store, local: Some(path.to_owned()) })
     }
@@ -509,12 +509,12 @@ impl Folder {
     pub(crate) async fn lock(&self) -> Result<Option<File>, RowsError> {
         let Some(folder) = &self.local else { return Ok(None) };
         let folder = File::open(folder).map_err(|error| self.wrong("", &error))?;
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
             match folder.try_lock() {
                 Ok(()) => return Ok(Some(folder)),
                 Err(TryLockError::Error(_)) => return Ok(None),
-                Err(TryLockError::WouldBlock) if began.elapsed() > LOCK_WAIT_MAX => {
+                Err(TryLockError::WouldBlock) if started.elapsed() > LOCK_WAIT_MAX => {
                     return Err(self.wrong("", &"another run is still putting its files into this folder"));
                 }
                 Err(TryLockError::WouldBlock) => tokio::time::sleep(LOCK_PAUSE).await,

@@ -95,7 +95,7 @@ impl ColumnType {
 
 /// Parses a column. Also returns the rows whose text does not fit the type, each with the reason.
 pub(crate) fn typed(column: &StringArray, kind: ColumnType) -> (ArrayRef, Vec<(usize, String)>) {
-    let mut wrong = Vec::new();
+    let mut invalid = Vec::new();
     macro_rules! parse {
         ($builder:ty, $parse:expr) => {{
             let mut builder = <$builder>::with_capacity(column.len());
@@ -108,7 +108,7 @@ pub(crate) fn typed(column: &StringArray, kind: ColumnType) -> (ArrayRef, Vec<(u
                         shortened(text),
                         kind.words()
                     );
-                    wrong.push((row, reason));
+                    invalid.push((row, reason));
                 }
                 builder.append_option(value);
             }
@@ -121,7 +121,7 @@ pub(crate) fn typed(column: &StringArray, kind: ColumnType) -> (ArrayRef, Vec<(u
         ColumnType::Number => parse!(Float64Builder, number),
         ColumnType::Text => Arc::new(column.clone()),
     };
-    (array, wrong)
+    (array, invalid)
 }
 
 /// Whether the text is a missing value in pandas, R, spreadsheets or databases. Columns of text are not
@@ -211,18 +211,18 @@ mod tests {
     fn what_does_not_fit_is_left_out_with_its_row_and_reason() {
         let column =
             StringArray::from(vec![Some("7"), Some(" 8 "), None, Some("N/A"), Some("9.5"), Some("x")]);
-        let (array, wrong) = typed(&column, ColumnType::Integer);
+        let (array, invalid) = typed(&column, ColumnType::Integer);
         let numbers: Vec<_> = array.as_primitive::<Int64Type>().iter().collect();
         assert_eq!(numbers, [Some(7), Some(8), None, None, None, None]);
         assert_eq!(
-            wrong,
+            invalid,
             [
                 (4, "'9.5' is not a whole number; --text keeps such a column as it is".to_owned()),
                 (5, "'x' is not a whole number; --text keeps such a column as it is".to_owned())
             ]
         );
-        let (array, wrong) = typed(&column, ColumnType::Number);
+        let (array, invalid) = typed(&column, ColumnType::Number);
         assert_eq!(array.as_primitive::<Float64Type>().value(4), 9.5);
-        assert_eq!(wrong.len(), 1);
+        assert_eq!(invalid.len(), 1);
     }
 }

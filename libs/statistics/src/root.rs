@@ -17,7 +17,7 @@ pub(crate) fn crossing(below: f64, above: f64, function: impl Fn(f64) -> f64) ->
     let mut below = End { at: below, value: function(below) };
     let mut above = End { at: above, value: function(above) };
     let mut halved_at = (below.at - above.at).abs();
-    let mut patience = PATIENCE;
+    let mut timeout = PATIENCE;
     let mut last_was_above = None;
     for _ in 0..STEPS_MAX {
         let width = (above.at - below.at).abs();
@@ -28,10 +28,10 @@ pub(crate) fn crossing(below: f64, above: f64, function: impl Fn(f64) -> f64) ->
         }
         if width <= halved_at / 2.0 {
             halved_at = width;
-            patience = PATIENCE;
+            timeout = PATIENCE;
         }
-        let guess = if patience == 0 { middle } else { false_position(&below, &above, middle) };
-        patience = if patience == 0 { PATIENCE } else { patience - 1 };
+        let guess = if timeout == 0 { middle } else { false_position(&below, &above, middle) };
+        timeout = if timeout == 0 { PATIENCE } else { timeout - 1 };
 
         let value = function(guess);
         let is_above = value >= 0.0;

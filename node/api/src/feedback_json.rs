@@ -191,27 +191,27 @@ mod tests {
 
     #[test]
     fn what_is_wrong_is_named() {
-        let wrong = |text: &str| item_of_text(text).unwrap_err().to_string();
-        assert!(wrong("cat").starts_with("it is no JSON object"), "{}", wrong("cat"));
-        assert!(wrong("{\"value\": 1}").contains("missing field `decision`"));
-        assert!(wrong("{\"decision\": \"A\", \"reward\": 1}").contains("unknown field `reward`"));
+        let invalid = |text: &str| item_of_text(text).unwrap_err().to_string();
+        assert!(invalid("cat").starts_with("it is no JSON object"), "{}", invalid("cat"));
+        assert!(invalid("{\"value\": 1}").contains("missing field `decision`"));
+        assert!(invalid("{\"decision\": \"A\", \"reward\": 1}").contains("unknown field `reward`"));
         assert_eq!(
-            wrong("{\"decision\": \"A\", \"value\": 1, \"label\": \"cat\"}"),
+            invalid("{\"decision\": \"A\", \"value\": 1, \"label\": \"cat\"}"),
             "only one of 'value', 'label' and 'flag' may be there"
         );
         assert!(
-            wrong("{\"decision\": \"A\", \"value\": \"cat\"}")
+            invalid("{\"decision\": \"A\", \"value\": \"cat\"}")
                 .contains("must be a finite number, true or false")
         );
         assert_eq!(
-            wrong("{\"decision\": \"A\", \"value\": NaN}"),
+            invalid("{\"decision\": \"A\", \"value\": NaN}"),
             "'value' must be a finite number, true or false"
         );
         assert!(
-            wrong("{\"decision\": \"A\", \"flag\": true, \"observed_at\": \"now\"}")
+            invalid("{\"decision\": \"A\", \"flag\": true, \"observed_at\": \"now\"}")
                 .contains("must be a time")
         );
         assert!(item_of_text("[1]").is_err());
-        assert_eq!(wrong(r#"{"decision": "A", "item": NaN}"#), "'item' must be a string or a number");
+        assert_eq!(invalid(r#"{"decision": "A", "item": NaN}"#), "'item' must be a string or a number");
     }
 }

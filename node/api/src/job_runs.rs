@@ -106,9 +106,9 @@ impl RunView {
 
     /// Time since the run began, or that it took.
     pub fn seconds(&self, now: Timestamp) -> Option<f64> {
-        let began: Timestamp = self.run.began.parse().ok()?;
+        let started: Timestamp = self.run.began.parse().ok()?;
         let ended = self.run.ended.parse().unwrap_or(now);
-        Some(ended.duration_since(began).as_secs_f64().max(0.001))
+        Some(ended.duration_since(started).as_secs_f64().max(0.001))
     }
 
     /// Rows per second.

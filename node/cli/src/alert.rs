@@ -88,8 +88,8 @@ pub async fn run(server: &str, command: AlertCommand) -> Result<(), CliError> {
             };
             test(server, &documents, contacts).await
         }
-        AlertCommand::Silence { name, lasts, only, comment } => {
-            silence(server, &name, lasts, only, &comment).await
+        AlertCommand::Silence { name, lasts: duration, only, comment } => {
+            silence(server, &name, duration, only, &comment).await
         }
         AlertCommand::History { name, since } => history::run(server, name, since).await,
     }
@@ -170,12 +170,12 @@ pub(super) async fn warn_about(server: &str, documents: &[Document]) -> Result<(
 async fn silence(
     server: &str,
     alert: &str,
-    lasts: Duration,
+    duration: Duration,
     only: Option<String>,
     comment: &str,
 ) -> Result<(), CliError> {
     let now = leaders_time(server).await?;
-    let until = now.checked_add(lasts).and_then(|until| until.round(jiff::Unit::Second));
+    let until = now.checked_add(duration).and_then(|until| until.round(jiff::Unit::Second));
     let until = until.map_err(|error| CliError::Local(format!("--for: {error}")))?;
     let (name, document) = Silence::declare(alert, only.as_deref(), until, comment);
     let request = PutResourceRequest {

@@ -337,9 +337,9 @@ fn source_of(
     sample: Option<&Path>,
     has_steps: bool,
 ) -> Result<Source, CliError> {
-    let wrong = |error: BundleError| CliError::Local(format!("{}: {error}", path.display()));
+    let invalid = |error: BundleError| CliError::Local(format!("{}: {error}", path.display()));
     let file = || Source::File(path.to_owned());
-    if path.is_file() && bundle::is_bundle(path).map_err(wrong)? {
+    if path.is_file() && bundle::is_bundle(path).map_err(invalid)? {
         if golden.is_empty() && sample.is_none() {
             return Ok(file());
         }
@@ -353,12 +353,12 @@ fn source_of(
             let advice = if path == missing { where_it_may_be(path) } else { String::new() };
             return Err(CliError::Local(format!("{} cannot be read: {source}{advice}", missing.display())));
         }
-        Err(error) => return Err(wrong(error)),
+        Err(error) => return Err(invalid(error)),
     };
     if let Some(sample) = sample {
         let takes_one = has_steps
             || matches!(
-                ModelKind::new(path).map_err(wrong)?,
+                ModelKind::new(path).map_err(invalid)?,
                 ModelKind::Python | ModelKind::Remote | ModelKind::Chain { needs_python: true }
             );
         // The code of an MLflow model is called like that too.

@@ -65,12 +65,12 @@ pub async fn run(server: &str, command: ClusterSubcommand) -> Result<(), CliErro
 }
 
 async fn backup(server: &str, path: &Path, allow_missing: bool) -> Result<(), CliError> {
-    let wrong = |error: std::io::Error| CliError::Local(format!("{}: {error}", path.display()));
+    let invalid = |error: std::io::Error| CliError::Local(format!("{}: {error}", path.display()));
     output::require_replaceable(path)?;
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
     // The file is written beside its target and then renamed, so that the target is complete or untouched.
     let mut file =
-        tempfile::NamedTempFile::new_in(folder.unwrap_or_else(|| Path::new("."))).map_err(wrong)?;
+        tempfile::NamedTempFile::new_in(folder.unwrap_or_else(|| Path::new("."))).map_err(invalid)?;
     let mut parts = admin(server).await?.backup(BackupRequest {}).await?.into_inner();
     let first = parts.message().await?.and_then(|message| message.part);
     let Some(Part::Header(header)) = first else {
@@ -85,13 +85,13 @@ async fn backup(server: &str, path: &Path, allow_missing: bool) -> Result<(), Cl
     let bar = progress_bar(header.size_bytes, "backup");
     while let Some(message) = parts.message().await? {
         if let Some(Part::Chunk(chunk)) = message.part {
-            file.write_all(&chunk).map_err(wrong)?;
+            file.write_all(&chunk).map_err(invalid)?;
             bar.inc(chunk.len() as u64);
         }
     }
     bar.finish_and_clear();
-    file.as_file().sync_all().map_err(wrong)?;
-    file.persist(path).map_err(|error| wrong(error.error))?;
+    file.as_file().sync_all().map_err(invalid)?;
+    file.persist(path).map_err(|error| invalid(error.error))?;
     let index = header.log_index;
     let path = path.display();
     if header.missing.is_empty() {

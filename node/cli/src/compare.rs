@@ -75,12 +75,12 @@ async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
     let skipped = logged.replay(both, &mut found).await?;
     let notes = Vec::from_iter(refused(&skipped).into_iter().chain(left_out(&skipped)));
     if found.rows == 0 {
-        let why = if notes.is_empty() {
+        let reason = if notes.is_empty() {
             "the inference log has no answered request that matches --last and --where".to_owned()
         } else {
             notes.join("; ")
         };
-        return Err(CliError::No(format!("no rows were compared: {why}")));
+        return Err(CliError::No(format!("no rows were compared: {reason}")));
     }
     show(&found, &model, &one, &other)?;
     if versions.iter().any(|version| version.model().has_compiled_code()) {
@@ -112,7 +112,7 @@ pub(super) async fn dropped_names(
     });
     let hidden = [&hashed[..], &dropped[..]].concat();
     let checked = versions.iter().try_for_each(|version| version.require_logged_parameters(&hidden));
-    checked.map_err(|why| CliError::No(format!("a version of {model} cannot be replayed: {why}")))?;
+    checked.map_err(|reason| CliError::No(format!("a version of {model} cannot be replayed: {reason}")))?;
     let mut inputs = versions.iter().flat_map(|version| version.inputs());
     let hashed = names::matching(&hashed, inputs.clone().map(|input| input.name.as_str()));
     match inputs.find(|input| hashed.contains(input.name.as_str())) {
@@ -152,11 +152,11 @@ fn show(found: &Differences, model: &str, one: &str, other: &str) -> Result<(), 
 /// Returns the answer of the cluster's record in a temporary file, which is deleted on drop. It has NaN where
 /// that was sent.
 pub(super) async fn recorded(server: &str, sql: String) -> Result<NamedTempFile, CliError> {
-    let wrong = |error: std::io::Error| CliError::Local(format!("no room for the recorded rows: {error}"));
-    let mut file = tempfile::Builder::new().suffix(".parquet").tempfile().map_err(wrong)?;
-    let take = |chunk: &[u8]| file.write_all(chunk).map_err(wrong);
+    let invalid = |error: std::io::Error| CliError::Local(format!("no room for the recorded rows: {error}"));
+    let mut file = tempfile::Builder::new().suffix(".parquet").tempfile().map_err(invalid)?;
+    let take = |chunk: &[u8]| file.write_all(chunk).map_err(invalid);
     let request = QueryRequest { sql, format: AnswerFormat::Parquet.into(), keep_nan: true };
     query::execute(server, request, RECORD_TIMEOUT, take).await?;
-    file.flush().map_err(wrong)?;
+    file.flush().map_err(invalid)?;
     Ok(file)
 }

@@ -47,9 +47,9 @@ pub async fn run(
         ListDecisionsRequest { model, decision: decision.clone(), limit, node_id: 0, all_nodes: true };
     let answer = admin(server).await?.list_decisions(asked).await?.into_inner();
     let ListDecisionsResponse { records, silent } = answer;
-    for SilentNode { node_id, why } in silent {
+    for SilentNode { node_id, why: reason } in silent {
         if home.is_none_or(|home| home == node_id) {
-            output::remark(&format!("warning: node {node_id}: {why}"));
+            output::remark(&format!("warning: node {node_id}: {reason}"));
         }
     }
     if records.is_empty() && !decision.is_empty() {

@@ -13,7 +13,7 @@ const LINE_EVERY: Duration = Duration::from_mins(1);
 
 /// Shows `state` while the work goes on: beside a spinner on a terminal, and otherwise as a line now and then.
 pub async fn with_progress<T>(work: impl Future<Output = T>, state: impl Fn() -> String) -> T {
-    let began = Instant::now();
+    let started = Instant::now();
     let is_terminal = std::io::stderr().is_terminal();
     let mut work = Box::pin(work);
     let spinner = ProgressBar::new_spinner();
@@ -23,7 +23,7 @@ pub async fn with_progress<T>(work: impl Future<Output = T>, state: impl Fn() ->
             spinner.finish_and_clear();
             return done;
         }
-        let line = format!("{} ({} s)", state(), began.elapsed().as_secs());
+        let line = format!("{} ({} s)", state(), started.elapsed().as_secs());
         if is_terminal { spinner.set_message(line) } else { output::remark(&line) }
     }
 }

@@ -41,15 +41,15 @@ pub async fn run(server: &str, args: PullArgs) -> Result<(), CliError> {
 async fn pull(server: &str, args: PullArgs) -> Result<(), CliError> {
     args.to.as_deref().map_or(Ok(()), output::require_replaceable)?;
     let folder = args.to.as_deref().and_then(Path::parent).filter(|folder| !folder.as_os_str().is_empty());
-    let wrong = |error: std::io::Error| CliError::Local(error.to_string());
+    let invalid = |error: std::io::Error| CliError::Local(error.to_string());
     // The file is written beside its target and then renamed, so that the target is complete or untouched.
     let mut file = tempfile::Builder::new()
         .permissions(Permissions::from_mode(0o666))
         .tempfile_in(folder.unwrap_or_else(|| Path::new(".")))
-        .map_err(wrong)?;
+        .map_err(invalid)?;
     let header = download(server, &args.model, &args.version, file.as_file_mut()).await?;
     let path = args.to.unwrap_or_else(|| PathBuf::from(format!("{}-{}.onnx", args.model, header.label)));
-    file.persist(&path).map_err(|error| wrong(error.error))?;
+    file.persist(&path).map_err(|error| invalid(error.error))?;
     output::print_done(&format!("{} {} is in {}", args.model, header.label, path.display()))
 }
 

@@ -73,12 +73,12 @@ impl PeriodArgs {
         let zone =
             periods::time_zone(&name).map_err(|error| CliError::Local(format!("--time-zone: {error}")))?;
         let until = self.until.as_deref().map(|text| {
-            let wrong = || {
+            let invalid = || {
                 CliError::Local(format!(
                     "--until: '{text}' is not a time such as 2026-12-01 or 2026-12-01T14:00"
                 ))
             };
-            periods::time_in(&zone, text).map(Timestamp::as_microsecond).ok_or_else(wrong)
+            periods::time_in(&zone, text).map(Timestamp::as_microsecond).ok_or_else(invalid)
         });
         Ok(ReportPeriods { until_us: until.transpose()?, every: self.every, zone })
     }

@@ -131,12 +131,12 @@ fn lines(answer: &OverviewResponse, is_wide: bool, now: i64) -> Vec<String> {
     let mut reasons = Vec::new();
     for alike in answer.findings.chunk_by(|one, other| one.signal == other.signal) {
         for finding in alike.iter().take(shown_max) {
-            let Finding { signal, about, why, command, .. } = finding;
-            let cut = why.char_indices().nth(characters_max);
-            let why = cut.map_or_else(|| why.clone(), |(end, _)| format!("{}…", &why[..end]));
-            let why = format!("{why}{}", beginning(finding, now));
+            let Finding { signal, about, why: reason, command, .. } = finding;
+            let cut = reason.char_indices().nth(characters_max);
+            let reason = cut.map_or_else(|| reason.clone(), |(end, _)| format!("{}…", &reason[..end]));
+            let reason = format!("{reason}{}", beginning(finding, now));
             rows.push(vec![Signal::present_name(signal).to_owned(), about.clone(), command.clone()]);
-            reasons.push(why);
+            reasons.push(reason);
         }
         if alike.len() > shown_max {
             let more = format!("{} more", alike.len() - shown_max);

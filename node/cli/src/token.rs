@@ -57,8 +57,8 @@ pub struct CreateArgs {
 
 pub async fn run(server: &str, command: TokenCommand) -> Result<(), CliError> {
     let TokenCommand::Create(CreateArgs { name, role, models, expires, requests_per_second, code }) = command;
-    let until = expires.map(|lasts| {
-        jiff::Timestamp::now().checked_add(lasts).and_then(|until| until.round(jiff::Unit::Second))
+    let until = expires.map(|duration| {
+        jiff::Timestamp::now().checked_add(duration).and_then(|until| until.round(jiff::Unit::Second))
     });
     let until = until.transpose().map_err(|error| CliError::Local(format!("--expires: {error}")))?;
     let token = tokens::generate();

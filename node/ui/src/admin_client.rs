@@ -193,7 +193,7 @@ impl AdminApi {
     /// The newest events, from new to old.
     pub(crate) async fn newest_events(&self) -> Result<Arc<Vec<EventRecord>>, Status> {
         self.check("Events")?;
-        let (timeout, lasts) = if self.auth.models.are_all() {
+        let (timeout, duration) = if self.auth.models.are_all() {
             (LEADER_TIMEOUT, LEADER_ANSWER_LASTS)
         } else {
             (SEARCH_MAX, SEARCH_LASTS)
@@ -219,7 +219,7 @@ impl AdminApi {
             newest.truncate(NEWEST_EVENTS as usize);
             Ok(Response::new(newest))
         };
-        self.leader.events.newest(lasts, asked).await
+        self.leader.events.newest(duration, asked).await
     }
 
     async fn for_leader<T>(
@@ -332,12 +332,12 @@ impl<T> LastAnswer<T> {
     /// answer.
     async fn newest(
         &self,
-        lasts: Duration,
+        duration: Duration,
         asked: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<Arc<T>, Status> {
         let mut last = self.0.lock().await;
         if let Some((at, answer)) = &*last
-            && at.elapsed() < lasts
+            && at.elapsed() < duration
         {
             return answer.clone();
         }
@@ -363,11 +363,11 @@ mod tests {
     #[tokio::test]
     async fn everybody_gets_the_same_answer_until_it_is_old() {
         let shared = LastAnswer::default();
-        let lasts = LEADER_ANSWER_LASTS;
-        assert_eq!(*shared.newest(lasts, ready(Ok(Response::new(1)))).await.unwrap(), 1);
-        assert_eq!(*shared.newest(lasts, pending()).await.unwrap(), 1);
+        let duration = LEADER_ANSWER_LASTS;
+        assert_eq!(*shared.newest(duration, ready(Ok(Response::new(1)))).await.unwrap(), 1);
+        assert_eq!(*shared.newest(duration, pending()).await.unwrap(), 1);
         let answer = Ok(Arc::new(1));
-        *shared.0.lock().await = Instant::now().checked_sub(lasts).map(|at| (at, answer));
-        assert_eq!(*shared.newest(lasts, ready(Ok(Response::new(2)))).await.unwrap(), 2);
+        *shared.0.lock().await = Instant::now().checked_sub(duration).map(|at| (at, answer));
+        assert_eq!(*shared.newest(duration, ready(Ok(Response::new(2)))).await.unwrap(), 2);
     }
 }

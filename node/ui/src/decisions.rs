@@ -46,8 +46,8 @@ struct Decided {
 async fn gather(api: &AdminApi, id: String, wants_record: bool) -> Result<Decided, Status> {
     let decision: Decision =
         id.parse().map_err(|error| Status::invalid_argument(format!("{id}: {error}")))?;
-    let why = api.explain(ExplainRequest { decision: id.clone(), ..ExplainRequest::default() }).await;
-    let model = why.as_ref().map(|why| why.model.clone()).unwrap_or_default();
+    let reason = api.explain(ExplainRequest { decision: id.clone(), ..ExplainRequest::default() }).await;
+    let model = reason.as_ref().map(|reason| reason.model.clone()).unwrap_or_default();
     let question = ListDecisionsRequest {
         model: model.clone(),
         decision: id.clone(),
@@ -79,7 +79,7 @@ async fn gather(api: &AdminApi, id: String, wants_record: bool) -> Result<Decide
     } else {
         (None, None)
     };
-    Ok(Decided { id, why, records, recorded, factors })
+    Ok(Decided { id, why: reason, records, recorded, factors })
 }
 
 /// With the time of the request, the search leaves out most of the inference log.
@@ -97,9 +97,9 @@ fn question_of(columns: &str, model: &str, decision: &Decision, arrived_unix_us:
 }
 
 fn show(decided: &Decided, view: &PageContext) -> Markup {
-    let Decided { id, why, records, recorded, factors } = decided;
+    let Decided { id, why: reason, records, recorded, factors } = decided;
     let values = recorded.as_ref().and_then(|rows| rows.as_deref().ok()).unwrap_or_default();
-    let model = why.as_ref().map_or("", |why| why.model.as_str());
+    let model = reason.as_ref().map_or("", |reason| reason.model.as_str());
     html! {
         div.lead { div {
             p.way {
@@ -149,23 +149,23 @@ fn show(decided: &Decided, view: &PageContext) -> Markup {
         }
         section {
             (heading("Why this version", &format!("starling explain {id}")))
-            (or_error(why, |why| explained(why, view)))
+            (or_error(reason, |reason| explained(reason, view)))
         }
     }
 }
 
-fn explained(why: &Explanation, view: &PageContext) -> Markup {
+fn explained(reason: &Explanation, view: &PageContext) -> Markup {
     html! {
         p {
-            @if why.version.is_empty() { "The request named its version itself" } @else { b { (why.version) } }
-            ", at route revision " (why.epoch)
-            @if why.propensity > 0.0 && why.propensity < 1.0 { ", with the probability " (why.propensity) }
-            @if !why.rollout.is_empty() {
-                ", by the rollout " a href=(view.link(&["rollouts", &why.rollout])) { (why.rollout) }
+            @if reason.version.is_empty() { "The request named its version itself" } @else { b { (reason.version) } }
+            ", at route revision " (reason.epoch)
+            @if reason.propensity > 0.0 && reason.propensity < 1.0 { ", with the probability " (reason.propensity) }
+            @if !reason.rollout.is_empty() {
+                ", by the rollout " a href=(view.link(&["rollouts", &reason.rollout])) { (reason.rollout) }
             }
-            @if !why.arm.is_empty() { " as " (why.arm) }
+            @if !reason.arm.is_empty() { " as " (reason.arm) }
         }
-        ol.plain.long { @for (number, step) in (1_u32..).zip(&why.steps) { li { (number) ". " (step.says) } } }
+        ol.plain.long { @for (number, step) in (1_u32..).zip(&reason.steps) { li { (number) ". " (step.says) } } }
     }
 }
 
@@ -273,7 +273,7 @@ mod tests {
 
     fn decided() -> Decided {
         let says = "rule <b>&\" is taken".to_owned();
-        let why = Explanation {
+        let reason = Explanation {
             model: "eta".to_owned(),
             version: "v5".to_owned(),
             epoch: 1842,
@@ -293,7 +293,7 @@ mod tests {
         };
         Decided {
             id: "AQHk3f".to_owned(),
-            why: Ok(why),
+            why: Ok(reason),
             records: Ok(vec![record]),
             recorded: None,
             factors: None,

@@ -144,9 +144,9 @@ pub(super) async fn surround(State(frame): State<UiState>, request: Request, nex
 }
 
 /// Reads the form that came with the request.
-async fn with_form(request: Request, patience: Duration) -> Result<Request, (StatusCode, String)> {
+async fn with_form(request: Request, timeout: Duration) -> Result<Request, (StatusCode, String)> {
     let (head, body) = request.into_parts();
-    match tokio::time::timeout(patience, to_bytes(body, FORM_BYTES_MAX)).await {
+    match tokio::time::timeout(timeout, to_bytes(body, FORM_BYTES_MAX)).await {
         Ok(Ok(form)) => Ok(Request::from_parts(head, Body::from(form))),
         Ok(Err(_)) => Err((
             StatusCode::PAYLOAD_TOO_LARGE,

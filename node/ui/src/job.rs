@@ -291,8 +291,8 @@ fn missing_dates(job: &Job) -> Markup {
         @if !job.missing_dates.is_empty() {
             section {
                 header { h2 { "Missing dates" } }
-                @for [date, why, command] in &job.missing_dates {
-                    p.long { (date) ": " (why) ". To score it: " code { (command) } }
+                @for [date, reason, command] in &job.missing_dates {
+                    p.long { (date) ": " (reason) ". To score it: " code { (command) } }
                 }
             }
         }

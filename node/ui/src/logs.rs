@@ -185,7 +185,7 @@ pub(super) fn model_section(log: &LogData, model: &str, view: &PageContext) -> M
     html! { @if !log.lines.is_empty() {
         section {
             (heading("Warnings", &format!("starling logs --all-nodes --model {model}")))
-            @for (node_id, why) in &log.silent { p.wait { "Node " (node_id) " is missing: " (why) } }
+            @for (node_id, reason) in &log.silent { p.wait { "Node " (node_id) " is missing: " (reason) } }
             ul { @for line in &log.lines {
                 @let (message, fields) = message_and_fields(&line.text);
                 li.after.long id=(format!("line-{}-{}", line.node_id, line.at.as_microsecond())) {
@@ -279,7 +279,7 @@ fn form(view: &PageContext) -> Markup {
 
 fn lines(log: &LogData, is_of_all: bool, view: &PageContext) -> Markup {
     html! {
-        @for (node_id, why) in &log.silent { p.wait { "Node " (node_id) " is missing: " (why) } }
+        @for (node_id, reason) in &log.silent { p.wait { "Node " (node_id) " is missing: " (reason) } }
         @if log.lines.is_empty() {
             p.more.soft { "No lines match. Each node keeps its newest 10\u{202f}000 lines." }
         } @else {
@@ -405,8 +405,8 @@ mod tests {
         ] {
             assert!(page.contains(part), "{part}: {page}");
         }
-        let wrong = self::view("/ui/logs?from=noon");
-        assert!(moment(&wrong, "from").unwrap_err().message().starts_with("from: is 'noon'"));
+        let invalid = self::view("/ui/logs?from=noon");
+        assert!(moment(&invalid, "from").unwrap_err().message().starts_with("from: is 'noon'"));
     }
 
     #[test]

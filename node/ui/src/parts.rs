@@ -60,8 +60,8 @@ pub(crate) fn heading(title: &str, shows: &str) -> Markup {
 }
 
 /// Stands in place of an empty list, with the command that fills it.
-pub(crate) fn nothing(why: &str, fills: &str) -> Markup {
-    html! { p.soft { (why) } (command(fills)) }
+pub(crate) fn nothing(reason: &str, fills: &str) -> Markup {
+    html! { p.soft { (reason) } (command(fills)) }
 }
 
 /// How much of a whole is used, from 0 to 1.

@@ -153,9 +153,9 @@ fn mark_waiting(rollouts: &mut [RolloutRow], findings: &[Finding]) {
     let waiting: HashMap<&str, &String> =
         waiting.map(|finding| (finding.name.as_str(), &finding.why)).collect();
     for rollout in rollouts.iter_mut().filter(|rollout| rollout.phase == RolloutPhase::Running) {
-        if let Some(why) = waiting.get(rollout.name.as_str()) {
+        if let Some(reason) = waiting.get(rollout.name.as_str()) {
             rollout.needs_person = true;
-            rollout.why = (*why).clone();
+            rollout.why = (*reason).clone();
         }
     }
 }

@@ -129,13 +129,13 @@ pub(super) struct AddSilenceForm {
 pub(super) async fn add(
     visit: PageRequest,
     Path(alert): Path<String>,
-    Form(AddSilenceForm { request, lasts, only, comment }): Form<AddSilenceForm>,
+    Form(AddSilenceForm { request, lasts: duration, only, comment }): Form<AddSilenceForm>,
 ) -> ActionResult {
-    let wrong = |problem: String| Status::invalid_argument(format!("for: {problem}"));
-    let lasts = duration::wait(&lasts).map_err(wrong)?;
+    let invalid = |problem: String| Status::invalid_argument(format!("for: {problem}"));
+    let duration = duration::wait(&duration).map_err(invalid)?;
     let now = visit.api.leaders_time().await.unwrap_or(visit.view.now);
-    let until = now.checked_add(lasts).and_then(|until| until.round(Unit::Second));
-    let until = until.map_err(|error| wrong(error.to_string()))?;
+    let until = now.checked_add(duration).and_then(|until| until.round(Unit::Second));
+    let until = until.map_err(|error| invalid(error.to_string()))?;
     let only = Some(only.trim()).filter(|only| !only.is_empty());
     let (_, document) = Silence::declare(&alert, only, until, comment.trim());
     let question = PutResourceRequest {

@@ -50,7 +50,7 @@ pub(super) async fn for_alerts(
     let predictions = Box::pin(logged.prediction_drift(Timestamp::now().as_microsecond())).await;
     let predictions = predictions.unwrap_or_else(|error| {
         PredictionDrift::unknown(match error {
-            ScoringError::TooFewRows(why) => why,
+            ScoringError::TooFewRows(reason) => reason,
             // The error may quote logged values.
             _ => format!("the check failed; `starling drift {}` shows why", recording.model),
         })
@@ -98,7 +98,9 @@ pub(super) async fn compare(
                 }
             }
         }
-        (Err(ScoringError::TooFewRows(why)), _) => return Ok(LogWorkReply::NothingRecorded { why }),
+        (Err(ScoringError::TooFewRows(reason)), _) => {
+            return Ok(LogWorkReply::NothingRecorded { why: reason });
+        }
         (Err(error), _) => return Err(RowsError::Refused(error.to_string())),
     };
     let end_us = until_unix_us.unwrap_or_else(|| Timestamp::now().as_microsecond());

@@ -26,7 +26,7 @@ pub fn run() -> Result<(), ScoringError> {
     let task: ExplainTask = read_request(|_| Priority::Background)?;
     emit(&match execute(task) {
         Ok(()) => ExplainReply::Explained,
-        Err(why) => ExplainReply::Failed(why.to_string()),
+        Err(reason) => ExplainReply::Failed(reason.to_string()),
     });
     Ok(())
 }

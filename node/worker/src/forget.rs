@@ -72,9 +72,9 @@ pub(super) async fn take_out(piece: &Path, name: &str, which: RowFilter) -> Resu
         goes
     })?;
     if waiting > 0 {
-        let why =
+        let reason =
             "share their requests with other rows, and can be erased only once the tables can be written";
-        return Err(RowsError::Refused(format!("{waiting} rows in the journal {why}")));
+        return Err(RowsError::Refused(format!("{waiting} rows in the journal {reason}")));
     }
     Ok(erased)
 }

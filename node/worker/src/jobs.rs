@@ -79,8 +79,8 @@ impl From<RowsError> for Failure {
     fn from(error: RowsError) -> Self {
         // An error of storage or of the model may pass. An error in rows or columns does not.
         let is_transient = matches!(error, RowsError::Storage { .. } | RowsError::Model(_));
-        let why = logged(&error.reason());
-        Self(if is_transient { Transient(why) } else { Permanent(why) })
+        let reason = logged(&error.reason());
+        Self(if is_transient { Transient(reason) } else { Permanent(reason) })
     }
 }
 
@@ -120,7 +120,7 @@ impl BatchJob {
         let target = if request.has_output_types { target } else { target.with_plain_bad_rows() };
         let pairs = job.csv.pairs();
         let csv = CsvForm::new(pairs.iter().map(|(key, value)| (*key, value.as_str())));
-        let csv = csv.map_err(|why| Failure(Permanent(format!("csv: {why}"))))?;
+        let csv = csv.map_err(|reason| Failure(Permanent(format!("csv: {reason}"))))?;
         Ok(Self {
             csv,
             run: RunKey { job: request.job.clone(), number: request.run },
@@ -172,7 +172,7 @@ impl BatchJob {
     async fn open(&self, request: &WorkerRequest, threads: usize) -> Result<(Pipeline, Selection), Failure> {
         let Self { job, target, csv, .. } = self;
         let model = open_model(request, threads).await?.with_call_options(&job.call_options());
-        let model = Arc::new(model.map_err(|why| Failure(Permanent(why)))?);
+        let model = Arc::new(model.map_err(|reason| Failure(Permanent(reason)))?);
         let _ = self.model.set(Arc::clone(&model));
         let pipeline = Pipeline { model, options: mapping_options(job) };
         let filter = job.filter.clone();
@@ -203,8 +203,8 @@ async fn execute(request: WorkerRequest) -> Result<TaskOutput, Failure> {
                 && batch.job.write == Some(Write::Replace)
                 && sink::has_rows(&batch.target).await?
             {
-                let why = "the job's `query` or `where` selects no rows for this date, so the earlier output is kept";
-                return Err(Failure(Permanent(why.to_owned())));
+                let reason = "the job's `query` or `where` selects no rows for this date, so the earlier output is kept";
+                return Err(Failure(Permanent(reason.to_owned())));
             }
             sink::commit(&batch.target, &batch.run, pieces).await?;
             Ok(TaskOutput::Committed)
@@ -332,7 +332,7 @@ async fn open_model(request: &WorkerRequest, threads: usize) -> Result<LocalScor
         .await
         {
             Ok(model) => return Ok(model),
-            Err(ScoringError::Refused(why)) => return Err(Failure(Permanent(why))),
+            Err(ScoringError::Refused(reason)) => return Err(Failure(Permanent(reason))),
             Err(error) => {
                 refused = Failure(Transient(logged(&Reason::quoting("the model cannot be loaded", error))))
             }
@@ -411,10 +411,10 @@ async fn plan_run(
     let rows = rows.min(spread).max((per_second * PART_SECONDS_MIN) as u64);
     let plan = planner.plan(rows.max(all.div_ceil(PARTITIONS_MAX)).max(1)).await?;
     if plan.parts() as u64 > PARTITIONS_MAX {
-        let why = format!(
+        let reason = format!(
             "there are more than {PARTITIONS_MAX} parts; choose fewer files with a pattern, or use Parquet"
         );
-        return Err(Failure(Permanent(why)));
+        return Err(Failure(Permanent(reason)));
     }
     if batch.job.only_new {
         let names = known.names.iter().map(String::as_str).chain(plan.files());

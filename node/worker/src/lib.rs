@@ -77,11 +77,11 @@ fn read_request<Request: DeserializeOwned>(
 ) -> Result<Request, ScoringError> {
     // If memory runs out, the kernel should end this process first.
     let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
-    let wrong = |error: &dyn std::fmt::Display| ScoringError::Setup(format!("no request: {error}"));
+    let invalid = |error: &dyn std::fmt::Display| ScoringError::Setup(format!("no request: {error}"));
     let mut line = String::new();
-    std::io::stdin().lock().read_line(&mut line).map_err(|error| wrong(&error))?;
+    std::io::stdin().lock().read_line(&mut line).map_err(|error| invalid(&error))?;
     let request: Request = serde_json::from_str(&line).map_err(|error| {
-        wrong(&format!("{error}; this command is for nodes, `starling run` is for people"))
+        invalid(&format!("{error}; this command is for nodes, `starling run` is for people"))
     })?;
     if let Err(error) = priority(&request).apply() {
         log(&format!("this work competes with requests, because it cannot lower its priority: {error}"));

@@ -28,11 +28,11 @@ impl EventReader {
         class: Option<EventClass>,
         from: LogIndex,
         limit: usize,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<HistoryPage, HistoryError> {
         let history = self.history.clone();
         let within = from..self.applied_end();
-        self.patiently(patience, move || {
+        self.patiently(timeout, move || {
             let view = match class {
                 Some(class) => history.lock().view_of(class),
                 None => history.lock().view(),
@@ -49,12 +49,12 @@ impl EventReader {
         class: EventClass,
         within: Range<LogIndex>,
         limit: usize,
-        patience: Duration,
+        timeout: Duration,
         is_wanted: impl Fn(&HistoryRecord) -> bool + Send + 'static,
     ) -> Result<OlderEvents, HistoryError> {
         let history = self.history.clone();
         let within = within.start..within.end.min(self.applied_end());
-        self.patiently(patience, move || {
+        self.patiently(timeout, move || {
             let view = history.lock().lane_view(class);
             view.read_back(within.clone(), limit, &is_wanted)
         })
@@ -66,12 +66,12 @@ impl EventReader {
     pub async fn state_at(
         &self,
         index: LogIndex,
-        patience: Duration,
+        timeout: Duration,
         permit: impl Send + 'static,
     ) -> Result<PastState, HistoryError> {
         let history = self.history.clone();
         let checkpoints = self.checkpoints.clone();
-        self.patiently(patience, move || {
+        self.patiently(timeout, move || {
             let _held = &permit;
             checkpoints.state_at(&history, index)
         })
@@ -102,10 +102,10 @@ impl EventReader {
     /// Runs `read` on a blocking thread, and again after each change of the gaps.
     async fn patiently<T: Send + 'static>(
         &self,
-        patience: Duration,
+        timeout: Duration,
         mut read: impl Fn() -> Result<T, HistoryError> + Send + 'static,
     ) -> Result<T, HistoryError> {
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         let mut gaps = self.watch_gaps();
         loop {
             let outcome;

@@ -48,7 +48,7 @@ impl LastCopies {
         for (digest, size_bytes) in held.into_iter().filter(|(digest, _)| lacked.contains(digest)) {
             let to = *staying.first().ok_or("no other node without `non_voting` is running")?;
             let copied = self.artifacts.replicate_to(to, digest, size_bytes, copy_time(size_bytes)).await;
-            copied.map_err(|why| format!("node {to} has not copied a model file: {why}"))?;
+            copied.map_err(|reason| format!("node {to} has not copied a model file: {reason}"))?;
         }
         Ok(())
     }
@@ -56,10 +56,10 @@ impl LastCopies {
     /// Waits for up to `limit` while a reachable member has the last copy of some events. Returns the events that
     /// are still only there.
     pub async fn wait_for_copies(&self, member: NodeId, limit: Duration) -> LastCopy {
-        let began = tokio::time::Instant::now();
+        let started = tokio::time::Instant::now();
         loop {
             let last = self.only_on(member).await;
-            if last.events.is_empty() || !last.is_confirmed || began.elapsed() + LOOK_AGAIN >= limit {
+            if last.events.is_empty() || !last.is_confirmed || started.elapsed() + LOOK_AGAIN >= limit {
                 return last;
             }
             tokio::time::sleep(LOOK_AGAIN).await;

@@ -117,10 +117,10 @@ mod tests {
             (Some(9), &[2], Some(2), "DNS has heard at last"),
             (Some(9), &[], Some(9), "DNS is away"),
         ];
-        for (current, found, chosen, why) in cases {
+        for (current, found, chosen, reason) in cases {
             let found: Vec<_> = found.iter().copied().map(address).collect();
             let is_here = |ip| ip == address(1).ip() || ip == address(2).ip();
-            assert_eq!(choose(current.map(address), &found, is_here), chosen.map(address), "{why}");
+            assert_eq!(choose(current.map(address), &found, is_here), chosen.map(address), "{reason}");
         }
     }
 

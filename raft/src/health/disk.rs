@@ -54,11 +54,11 @@ impl DiskCheck {
         let syncs = Arc::downgrade(&check.0);
         thread::Builder::new().name("disk-check".to_owned()).spawn(move || {
             while let Some(syncs) = syncs.upgrade() {
-                let began = Instant::now();
-                syncs.lock().running_since = Some(began);
+                let started = Instant::now();
+                syncs.lock().running_since = Some(started);
                 // Only the time matters here. A disk that fails ends the node when the log is written.
                 let _ = file.write_all_at(&[0], 0).and_then(|()| file.sync_data());
-                syncs.lock().finish(began.elapsed());
+                syncs.lock().finish(started.elapsed());
                 drop(syncs);
                 thread::sleep(PAUSE);
             }

@@ -177,13 +177,13 @@ pub fn read_snapshot(path: &Path) -> Result<SnapshotContents, SnapshotError> {
 }
 
 fn read_chunks(path: &Path) -> io::Result<Vec<u8>> {
-    let wrong = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, reason.to_owned());
+    let invalid = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, reason.to_owned());
     let mut reader = BufReader::with_capacity(CHUNK_BYTES, File::open(path)?);
     let mut hasher = Sha256::new();
     let mut begin = [0; 8];
     reader.read_exact(&mut begin)?;
     if &begin != MAGIC_AND_VERSION {
-        return Err(wrong("it does not begin as a snapshot of format 1 does"));
+        return Err(invalid("it does not begin as a snapshot of format 1 does"));
     }
     hasher.update(begin);
     let mut contents = Vec::new();
@@ -194,14 +194,14 @@ fn read_chunks(path: &Path) -> io::Result<Vec<u8>> {
         let [l0, l1, l2, l3, c0, c1, c2, c3] = length_and_checksum;
         let length = u32::from_be_bytes([l0, l1, l2, l3]) as usize;
         if length > CHUNK_BYTES {
-            return Err(wrong("a chunk is longer than any that is written"));
+            return Err(invalid("a chunk is longer than any that is written"));
         }
         chunk.resize(length, 0);
         reader.read_exact(&mut chunk)?;
         if crc32c::crc32c_append(crc32c::crc32c(&[l0, l1, l2, l3]), &chunk)
             != u32::from_be_bytes([c0, c1, c2, c3])
         {
-            return Err(wrong("the checksum of a chunk is wrong"));
+            return Err(invalid("the checksum of a chunk is wrong"));
         }
         hasher.update(length_and_checksum);
         hasher.update(&chunk);
@@ -213,10 +213,10 @@ fn read_chunks(path: &Path) -> io::Result<Vec<u8>> {
     let mut digest = [0; DIGEST_BYTES];
     reader.read_exact(&mut digest)?;
     if hasher.finalize()[..] != digest {
-        return Err(wrong("its SHA-256 is wrong"));
+        return Err(invalid("its SHA-256 is wrong"));
     }
     if reader.read(&mut [0])? != 0 {
-        return Err(wrong("something follows its end"));
+        return Err(invalid("something follows its end"));
     }
     Ok(contents)
 }

@@ -170,14 +170,14 @@ mod tests {
     fn what_is_no_secret_is_refused_with_what_to_do_and_not_repeated() {
         let text = ClusterSecret([7; SECRET_BYTES]).to_string();
         let mistyped = text.replacen("07", "08", 1);
-        for (wrong, error) in [
+        for (invalid, error) in [
             ("hunter2", InvalidSecret::Other),
             (&text[..40], InvalidSecret::Damaged),
             (&mistyped, InvalidSecret::Damaged),
             ("# none yet\n\n", InvalidSecret::Missing),
         ] {
-            assert_eq!(ClusterSecret::read_all(wrong), Err(error), "{wrong}");
-            assert!(!error.to_string().contains(wrong));
+            assert_eq!(ClusterSecret::read_all(invalid), Err(error), "{invalid}");
+            assert!(!error.to_string().contains(invalid));
         }
     }
 

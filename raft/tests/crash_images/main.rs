@@ -225,11 +225,11 @@ fn open_images(ops: &[Op], crashes: &[Crash], experiment: &Experiment, work: &Pa
                     outcomes.images += 1;
                     match verdict {
                         Ok(Verdict::Intact) => outcomes.intact += 1,
-                        Ok(Verdict::Fenced(why)) => {
-                            outcomes.fenced.push(format!("{why} at {}", place(ops, crash)))
+                        Ok(Verdict::Fenced(reason)) => {
+                            outcomes.fenced.push(format!("{reason} at {}", place(ops, crash)))
                         }
-                        Ok(Verdict::Silent(why)) => {
-                            outcomes.silent.push(format!("{why} at {}", place(ops, crash)))
+                        Ok(Verdict::Silent(reason)) => {
+                            outcomes.silent.push(format!("{reason} at {}", place(ops, crash)))
                         }
                         Err(_) => outcomes.silent.push(format!("a panic escaped at {}", place(ops, crash))),
                     }
@@ -262,8 +262,8 @@ fn open_image(dir: &Path, ops: &[Op], crash: &Crash, experiment: &Experiment) ->
             }
             Err(error) => return Verdict::Fenced(format!("{error} ({opening} opening)")),
         };
-        if let Err(why) = model.check(&found, experiment.lied_about.is_some()) {
-            return Verdict::Silent(format!("{why} ({opening} opening)"));
+        if let Err(reason) = model.check(&found, experiment.lied_about.is_some()) {
+            return Verdict::Silent(format!("{reason} ({opening} opening)"));
         }
     }
     Verdict::Intact

@@ -211,7 +211,7 @@ async fn who_belongs_elsewhere_was_removed_or_is_too_old_is_not_let_in() {
     let removed = JoinRequest { node_id: 1234, ..request.clone() };
     let second = JoinRequest { node_id: node.id().get(), ..request.clone() };
     let too_old = JoinRequest { max_feature_level: 0, ..request };
-    for (request, why) in [
+    for (request, reason) in [
         (elsewhere, "the node belongs to cluster"),
         (removed, "node 1234 was removed"),
         (second, "two nodes claim the id 1000"),
@@ -219,7 +219,7 @@ async fn who_belongs_elsewhere_was_removed_or_is_too_old_is_not_let_in() {
     ] {
         let refusal = client.join(request).await.unwrap_err();
         assert_eq!(refusal.code(), Code::FailedPrecondition, "{refusal}");
-        assert!(refusal.message().contains(why), "{refusal}");
+        assert!(refusal.message().contains(reason), "{refusal}");
     }
     assert_eq!(node.consensus().applied().state.members.iter().count(), 1);
 }

@@ -191,7 +191,7 @@ pub async fn assert_digests_equal(node: &TestNode, members: usize) {
     let (_, digests) = node.consensus().verify(&Principal::local(), PATIENCE).await.unwrap();
     let values: Vec<&String> = digests
         .iter()
-        .map(|(id, digest)| digest.as_ref().unwrap_or_else(|why| panic!("{id}: {why}")))
+        .map(|(id, digest)| digest.as_ref().unwrap_or_else(|reason| panic!("{id}: {reason}")))
         .collect();
     assert_eq!(values.len(), members);
     assert!(values.iter().all(|value| *value == values[0]), "{digests:?}");

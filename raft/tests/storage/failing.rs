@@ -72,12 +72,12 @@ fn a_log_told_to_fail_does_so_and_recovers_when_reopened() {
                 append(&store, vec![entry(1, index, 10)]).await.unwrap();
             }
             assert!(append(&store, vec![entry(1, 3, 10)]).await.is_err());
-            let why = tokio::time::timeout(PATIENCE, fatal.wait_for(Option::is_some))
+            let reason = tokio::time::timeout(PATIENCE, fatal.wait_for(Option::is_some))
                 .await
                 .unwrap()
                 .unwrap()
                 .clone();
-            assert_eq!(why.unwrap(), "the log was told to fail after 3 appends");
+            assert_eq!(reason.unwrap(), "the log was told to fail after 3 appends");
             drop(store);
 
             let store = reopen(&disk).await;

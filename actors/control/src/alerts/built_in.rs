@@ -70,8 +70,8 @@ pub fn findings(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
         }
     }
     for (name, probe) in context.kinds.iter().flat_map(|kind| kind.findings) {
-        for Reading { subject, about, why, since, .. } in probe(&context.cluster()) {
-            let mut problem = Problem::new(name, subject, why, format!("starling describe {about}"));
+        for Reading { subject, about, why: reason, since, .. } in probe(&context.cluster()) {
+            let mut problem = Problem::new(name, subject, reason, format!("starling describe {about}"));
             problem.finding.since_unix_us = since.and_then(unix_micros);
             findings.push(problem);
         }
@@ -162,9 +162,9 @@ fn declared(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
         let now = current.as_ref().map_or_else(|| first.why.clone(), |now| now.describe(thing, &first.why));
         let now = if about.len() > 1 { format!("{thing}: {now}") } else { now };
         let resolving = if first.state == AlertState::Clearing { "; resolving" } else { "" };
-        let why = format!("{word} since {} for {}: {now}{resolving}", first.since, short_list(&about));
+        let reason = format!("{word} since {} for {}: {now}{resolving}", first.since, short_list(&about));
         let command = format!("starling describe alert {}", alert.key.name);
-        let Problem { subject, finding } = Problem::new("alert", thing.parse().ok()?, why, command);
+        let Problem { subject, finding } = Problem::new("alert", thing.parse().ok()?, reason, command);
         let mut finding = Finding {
             about: format!("alert {}", alert.key.name),
             since_unix_us: shown

@@ -227,17 +227,17 @@ impl Bound {
 impl When {
     /// Checks the fields and fills in the defaults.
     pub fn read(&self) -> Result<AlertCondition, FieldError> {
-        let wrong = |path: &str, problem: String| FieldError::new(format!("spec.when{path}"), problem);
+        let invalid = |path: &str, problem: String| FieldError::new(format!("spec.when{path}"), problem);
         let limits =
             [&self.above, &self.at_least, &self.below, &self.at_most, &self.clear.above, &self.clear.below];
         if self.slo.is_some() && (self.over.is_some() || limits.iter().any(|limit| limit.is_some())) {
-            return Err(wrong(".slo", "has its own thresholds and windows; remove the others".to_owned()));
+            return Err(invalid(".slo", "has its own thresholds and windows; remove the others".to_owned()));
         }
         let custom_metric = self.custom_metric.as_deref().map(str::parse::<CustomMetricName>).transpose();
-        let custom_metric = custom_metric.map_err(|error| wrong(".customMetric", error.to_string()))?;
+        let custom_metric = custom_metric.map_err(|error| invalid(".customMetric", error.to_string()))?;
         let signal = self.signal.or_else(|| custom_metric.map(|_| Signal::CustomMetric));
         if (signal == Some(Signal::CustomMetric)) != custom_metric.is_some() {
-            return Err(wrong(
+            return Err(invalid(
                 "",
                 "names a custom metric as `customMetric: NAME`, without `signal`".to_owned(),
             ));
@@ -245,26 +245,28 @@ impl When {
         let (signal, test) = match (signal, &self.slo) {
             (Some(signal), None) => (signal, self.bound(signal)?),
             (None, Some(slo)) => (slo.signal, slo.read()?),
-            _ => return Err(wrong("", "needs either signal or slo".to_owned())),
+            _ => return Err(invalid("", "needs either signal or slo".to_owned())),
         };
         let known = signal.per();
         let per = self.per.unwrap_or(known[0]);
         if !known.contains(&per) {
             let known: Vec<&str> = known.iter().map(|per| per.name()).collect();
-            return Err(wrong(".per", format!("of {} is {}", signal.name(), known.join(", "))));
+            return Err(invalid(".per", format!("of {} is {}", signal.name(), known.join(", "))));
         }
         let has_count = signal.is_of_requests()
             || signal.is_of_labels()
             || signal.is_drift()
             || signal == Signal::NonFiniteRatio;
         if !has_count && self.min_requests > 0 {
-            return Err(wrong(".minRequests", format!("does not apply to {}", signal.name())));
+            return Err(invalid(".minRequests", format!("does not apply to {}", signal.name())));
         }
         let clear = match (&self.clear.above, &self.clear.below) {
             (Some(text), None) => Some(Bound::Above(amount(signal, "clear.above", text)?)),
             (None, Some(text)) => Some(Bound::Below(amount(signal, "clear.below", text)?)),
             (None, None) => None,
-            (Some(_), Some(_)) => return Err(wrong(".clear", "has two thresholds; set only one".to_owned())),
+            (Some(_), Some(_)) => {
+                return Err(invalid(".clear", "has two thresholds; set only one".to_owned()));
+            }
         };
         let mut held_for = self.held_for.0;
         if let ConditionTest::Bound { bound, .. } = &test {
@@ -272,11 +274,11 @@ impl When {
                 held_for = held_for.max(LOW_FOR_MIN);
             }
             if clear.is_some_and(|clear| clear.is_low() == bound.is_low()) {
-                return Err(wrong(".clear", "must be on the other side of the threshold".to_owned()));
+                return Err(invalid(".clear", "must be on the other side of the threshold".to_owned()));
             }
         }
         if held_for > HELD_FOR_MAX {
-            return Err(wrong(".for", "must be 30 days or less".to_owned()));
+            return Err(invalid(".for", "must be 30 days or less".to_owned()));
         }
         Ok(AlertCondition {
             signal,
@@ -346,8 +348,8 @@ impl When {
 }
 
 fn amount(signal: Signal, name: &str, text: &Amount) -> Result<f64, FieldError> {
-    let wrong = |problem: String| FieldError::new(format!("spec.when.{name}"), problem);
-    let amount = signal.unit().read(&text.0).map_err(wrong)?;
+    let invalid = |problem: String| FieldError::new(format!("spec.when.{name}"), problem);
+    let amount = signal.unit().read(&text.0).map_err(invalid)?;
     let range = match signal {
         _ if signal.is_fraction() && !(0.0..=1.0).contains(&amount) => "from 0 to 1, which is 100%",
         Signal::PredictionDrift if amount < 1.0 => "a factor of 1 or more, such as 1.3",
@@ -357,16 +359,16 @@ fn amount(signal: Signal, name: &str, text: &Amount) -> Result<f64, FieldError> 
         }
         _ => return Ok(amount),
     };
-    Err(wrong(format!("is '{}', but {} is {range}", text.0, signal.name())))
+    Err(invalid(format!("is '{}', but {} is {range}", text.0, signal.name())))
 }
 
 impl Slo {
     /// Follows Google's SRE workbook: the alert fires if the error ratio is too high in a long window and in
     /// a short one of a twelfth of its length, so that the alert ends soon after the cause does.
     fn read(&self) -> Result<ConditionTest, FieldError> {
-        let wrong = |path: &str, problem: String| FieldError::new(format!("spec.when.slo.{path}"), problem);
+        let invalid = |path: &str, problem: String| FieldError::new(format!("spec.when.slo.{path}"), problem);
         if !matches!(self.signal, Signal::ErrorRatio | Signal::TurnedAwayRatio | Signal::DeclinedRatio) {
-            return Err(wrong(
+            return Err(invalid(
                 "signal",
                 format!(
                     "is {}; an objective is one of errorRatio, turnedAwayRatio or declinedRatio",
@@ -374,9 +376,9 @@ impl Slo {
                 ),
             ));
         }
-        let objective = Unit::Ratio.read(&self.objective).map_err(|problem| wrong("objective", problem))?;
+        let objective = Unit::Ratio.read(&self.objective).map_err(|problem| invalid("objective", problem))?;
         if !(0.5..1.0).contains(&objective) {
-            return Err(wrong(
+            return Err(invalid(
                 "objective",
                 format!("is {} and must be between 50% and 100%", self.objective),
             ));
@@ -385,7 +387,7 @@ impl Slo {
         let day = Duration::from_hours(24);
         let longest = Duration::from_hours(365 * 24);
         if !(day..=longest).contains(&window) {
-            return Err(wrong("window", "must be between a day and a year".to_owned()));
+            return Err(invalid("window", "must be between a day and a year".to_owned()));
         }
         let hours = |hours: u64| Duration::from_hours(hours);
         let minutes_5 = Duration::from_mins(5);

@@ -32,8 +32,8 @@ pub(super) fn gap(condition: &AlertCondition, state: &State) -> Option<CoverageG
             _ => false,
         };
         if !is_model && !names(state, condition.per).any(|name| condition.applies_to(&name)) {
-            let why = format!("`only: {only}` matches no {}", condition.per.name());
-            return Some(CoverageGap { state: "noMatch", why });
+            let reason = format!("`only: {only}` matches no {}", condition.per.name());
+            return Some(CoverageGap { state: "noMatch", why: reason });
         }
     }
     if let Some(name) = condition.custom_metric {
@@ -42,8 +42,8 @@ pub(super) fn gap(condition: &AlertCondition, state: &State) -> Option<CoverageG
         let mut documents =
             covered.filter_map(|quality| serde_json::from_str::<serde_json::Value>(&quality.document).ok());
         if documents.all(|document| document["spec"]["customMetrics"][name.as_str()].is_null()) {
-            let why = format!("no model that the alert covers has {name} in `quality.customMetrics`");
-            return Some(CoverageGap { state: "noData", why });
+            let reason = format!("no model that the alert covers has {name} in `quality.customMetrics`");
+            return Some(CoverageGap { state: "noData", why: reason });
         }
     }
     if condition.signal.is_of_labels() || condition.signal == Signal::NonFiniteRatio {

@@ -97,8 +97,8 @@ impl ParsedAlert {
             }
             let is_silenced = self.is_silenced(silences, &reading.about, now);
             let look = Evaluation { holds, is_clear, is_silenced };
-            let why = || seen.describe(condition, place);
-            news.extend(self.news(&reading.about, known, look, now, why));
+            let reason = || seen.describe(condition, place);
+            news.extend(self.news(&reading.about, known, look, now, reason));
         }
         // A condition no longer holds for a subject that is gone, or for a fact that is no longer reported.
         for (about, detail) in details {
@@ -125,7 +125,7 @@ impl ParsedAlert {
         known: Option<&Detail>,
         look: Evaluation,
         now: EvaluationTime,
-        why: impl Fn() -> String,
+        reason: impl Fn() -> String,
     ) -> Option<AlertEvaluation<'_>> {
         let alert = &self.policy.alert;
         let condition = &self.policy.condition;
@@ -170,15 +170,15 @@ impl ParsedAlert {
             Some(was) if told.is_some() => (was.severity, was.notify, was.runbook),
             _ => (alert.severity, alert.notify.clone(), alert.runbook.clone()),
         };
-        let why = match (state, tell) {
+        let reason = match (state, tell) {
             (AlertState::Firing, Some(AlertNotice::IsOver)) => {
                 "the alert is still firing, but its contacts have changed; the new contacts are notified next"
                     .to_owned()
             }
-            _ => why(),
+            _ => reason(),
         };
         let told_last = if tell.is_none() { told_last } else { None };
-        let episode = Episode { state, since, why, severity, notify, runbook, tell, told, told_last };
+        let episode = Episode { state, since, why: reason, severity, notify, runbook, tell, told, told_last };
         Some(AlertEvaluation { of: self, about: about.into(), episode, is_last })
     }
 

@@ -23,8 +23,8 @@ impl Limit {
     fn finding(&self, subject: ObjectRef, command: &str) -> Option<Problem> {
         let Self { used, max, what, advice } = *self;
         (used * 100 >= max * NEAR_PERCENT).then(|| {
-            let why = format!("it has {used} of at most {max} {what}; {advice}");
-            Problem::new("limitNear", subject, why, command.to_owned())
+            let reason = format!("it has {used} of at most {max} {what}; {advice}");
+            Problem::new("limitNear", subject, reason, command.to_owned())
         })
     }
 }

@@ -28,11 +28,11 @@ pub(super) fn findings(context: &EvaluationContext<'_>) -> Vec<Problem> {
         )
     });
     let of_nodes = context.live_reports().filter_map(|report| {
-        let why = pressure(&report.machine?)?;
+        let reason = pressure(&report.machine?)?;
         Some(Problem::new(
             SIGNAL,
             ObjectRef::Node(NodeId::new(report.node_id)),
-            why,
+            reason,
             "starling get versions".to_owned(),
         ))
     });

@@ -160,12 +160,12 @@ impl Kind for Alert {
 
 /// Reads the condition from the checked JSON document of an alert.
 pub fn condition_of(document: &str) -> Result<AlertCondition, FieldError> {
-    let wrong = |error: serde_json::Error| FieldError::new("document", error.to_string());
-    let mut document: serde_json::Value = serde_json::from_str(document).map_err(wrong)?;
+    let invalid = |error: serde_json::Error| FieldError::new("document", error.to_string());
+    let mut document: serde_json::Value = serde_json::from_str(document).map_err(invalid)?;
     if document["kind"] != Alert::NAME {
         return Err(FieldError::new("kind", format!("is {} and must be {}", document["kind"], Alert::NAME)));
     }
-    serde_json::from_value::<Alert>(document["spec"].take()).map_err(wrong)?.when.read()
+    serde_json::from_value::<Alert>(document["spec"].take()).map_err(invalid)?.when.read()
 }
 
 /// Evaluates a condition now. Returns the name of each subject, its value in words, and whether the condition

@@ -133,7 +133,7 @@ fn message(
     if alerts.len() > REASONS_MAX {
         reasons.push(format!("and {} more", alerts.len() - REASONS_MAX));
     }
-    let why = reasons.join("\n");
+    let reason = reasons.join("\n");
     let severity = alerts.iter().map(|one| one.episode.severity).max().unwrap_or_default();
     let runbook = alerts.iter().find_map(|one| one.episode.runbook.clone());
     let mut labels =
@@ -144,7 +144,7 @@ fn message(
     let said = |SubjectAlert { alert, about, episode }: &SubjectAlert<'_>| json!({ "alert": alert, "about": about, "why": episode.why, "severity": episode.severity, "since": episode.since });
     let all: Vec<_> = alerts.iter().map(said).collect();
     let details = json!({
-        "text": format!("{title}\n{why}"),
+        "text": format!("{title}\n{reason}"),
         "id": index,
         "event": happened,
         "severity": severity,
@@ -169,7 +169,7 @@ fn message(
         condition,
         severity,
         title,
-        why,
+        why: reason,
         labels,
         command: command(names.first().copied().unwrap_or_default()),
         runbook,

@@ -12,33 +12,33 @@ const SHOWN_FOR_MS: u64 = 600_000;
 pub(super) fn findings(report: &NodeReport) -> Vec<Problem> {
     let NodeReport { node_id, missing_history, failing_retention, dropped, unsaved_counts, .. } = report;
     let mut findings = Vec::new();
-    let mut add = |name, why, command| {
-        findings.push(Problem::new(name, ObjectRef::Node(NodeId::new(*node_id)), why, command))
+    let mut add = |name, reason, command| {
+        findings.push(Problem::new(name, ObjectRef::Node(NodeId::new(*node_id)), reason, command))
     };
     let logs = || format!("starling logs --node {node_id}");
     if !missing_history.is_empty() {
-        let why = format!(
+        let reason = format!(
             "it is still fetching {missing_history} from the other nodes; it serves requests meanwhile"
         );
-        add("historyIncomplete", why, logs());
+        add("historyIncomplete", reason, logs());
     }
     if !failing_retention.is_empty() {
-        let why = format!(
+        let reason = format!(
             "it fails to maintain the inference log, so rows may outlive their retention: {failing_retention}"
         );
-        add("retentionFailing", why, logs());
+        add("retentionFailing", reason, logs());
     }
     if dropped.is_some_and(|dropped| dropped.ago_ms < SHOWN_FOR_MS) {
-        let why = "a table of counts was full, so it has not counted all requests, and the rollouts that need them \
+        let reason = "a table of counts was full, so it has not counted all requests, and the rollouts that need them \
                    wait; delete versions or end A/B tests that are no longer needed";
-        add("countsDropped", why.to_owned(), "starling get rollouts".to_owned());
+        add("countsDropped", reason.to_owned(), "starling get rollouts".to_owned());
     }
     if !unsaved_counts.is_empty() {
-        let why = format!(
+        let reason = format!(
             "it cannot write the file `counts` in its data directory ({unsaved_counts}), so a restart of all voters \
              can lose what gates and alerts have counted"
         );
-        add("countsUnsaved", why, format!("starling describe node {node_id}"));
+        add("countsUnsaved", reason, format!("starling describe node {node_id}"));
     }
     findings
 }

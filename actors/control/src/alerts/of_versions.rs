@@ -23,32 +23,32 @@ pub(super) fn findings(state: &State, reports: &[&NodeReport]) -> Vec<Problem> {
         let short = versions.filter(|version| version.lacked_instances_ms >= LACKED_MILLIS_MIN);
         lacking.extend(short.filter_map(|version| named(state, version.model_id, version.ordinal)));
     }
-    let finding = |signal, model: &ModelName, why| {
+    let finding = |signal, model: &ModelName, reason| {
         Problem::new(
             signal,
             ObjectRef::model(model.as_str()),
-            why,
+            reason,
             format!("starling describe model {model}"),
         )
     };
     let of_fallbacks = fallen.into_iter().map(|((model, label), nodes)| {
         let nodes = nodes.join(" and node ");
-        let why = format!(
+        let reason = format!(
             "version {label} runs with other packages than its files ask for on node {nodes}, so its predictions may differ; the log there has the reason"
         );
-        finding("environmentFallback", model, why)
+        finding("environmentFallback", model, reason)
     });
     let of_instances = lacking.into_iter().map(|(model, label)| {
-        let why = format!(
+        let reason = format!(
             "requests to version {label} keep queueing while cores are idle; push it with a higher `--instances`, unless its code keeps state between calls"
         );
-        finding("instancesShort", model, why).with_severity(Severity::Info)
+        finding("instancesShort", model, reason).with_severity(Severity::Info)
     });
     let unlogged = reports.iter().flat_map(|report| &report.unlogged_fields);
     let unlogged = BTreeSet::from_iter(
         unlogged.filter_map(|it| Some((&state.models.get(it.model.as_str())?.name, &it.why))),
     );
-    let of_log = unlogged.into_iter().map(|(model, why)| finding("fieldUnlogged", model, why.clone()));
+    let of_log = unlogged.into_iter().map(|(model, reason)| finding("fieldUnlogged", model, reason.clone()));
     of_fallbacks.chain(of_instances).chain(of_log).collect()
 }
 

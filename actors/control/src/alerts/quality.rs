@@ -32,7 +32,7 @@ pub(super) fn readings(cluster: &ClusterView<'_>, metric_name: &str, per: Per, o
     for model in names.filter_map(|name| state.models.get(name)) {
         let measured = measured.get(&model.id);
         let is_incomplete = measured.is_some_and(|one| one.incomplete || !one.failure.is_empty());
-        let why = match measured {
+        let reason = match measured {
             None => {
                 readings.is_complete = false;
                 "the measurement has not finished yet"
@@ -57,8 +57,11 @@ pub(super) fn readings(cluster: &ClusterView<'_>, metric_name: &str, per: Per, o
             }
         };
         // The subjects stay listed, or their alerts would resolve with every new leader and every outage.
-        let unknown =
-            |about: ObjectRef| Reading { why: why.to_owned(), is_incomplete, ..Reading::amount(about, None) };
+        let unknown = |about: ObjectRef| Reading {
+            why: reason.to_owned(),
+            is_incomplete,
+            ..Reading::amount(about, None)
+        };
         let versions = model
             .versions
             .values()
@@ -100,7 +103,7 @@ fn reading(model: &Model, group: &QualityGroup, metric_name: &str) -> Reading {
     let metric = group.metrics.iter().find(|metric| metric.name == metric_name);
     let interval = metric.and_then(|metric| metric.low.zip(metric.high));
     let value = if interval.is_some() { metric.and_then(|metric| metric.value) } else { None };
-    let why = match (metric, value) {
+    let reason = match (metric, value) {
         (_, Some(_)) => "",
         _ if group.labeled == 0 && group.measured == 0 && metric_name != Signal::LabelCoverage.name() => {
             "no prediction has a label"
@@ -113,5 +116,5 @@ fn reading(model: &Model, group: &QualityGroup, metric_name: &str) -> Reading {
         }
     };
     let requests = if metric_name == Signal::LabelCoverage.name() { group.rows } else { group.measured };
-    Reading { interval, requests, why: why.to_owned(), ..Reading::amount(about, value) }
+    Reading { interval, requests, why: reason.to_owned(), ..Reading::amount(about, value) }
 }

@@ -163,9 +163,9 @@ impl<'a> EvaluationContext<'a> {
                 }
                 _ => (counted.is_known.then_some(*rate), recent.requests),
             };
-            let why = counted.missing.clone();
+            let reason = counted.missing.clone();
             let is_incomplete = !counted.missing.is_empty();
-            Reading { value, requests, why, is_incomplete, ..empty.clone() }
+            Reading { value, requests, why: reason, is_incomplete, ..empty.clone() }
         };
         let all = counted.by_subject.iter().map(reading).collect();
         Readings { all, is_complete: counted.is_complete }
@@ -226,14 +226,14 @@ impl<'a> EvaluationContext<'a> {
 
 fn unhealthy_nodes(context: &EvaluationContext<'_>) -> Vec<Reading> {
     let unhealthy = context.state.members.iter().filter_map(|member| {
-        let why = match context.problem_of(member.node_id)? {
+        let reason = match context.problem_of(member.node_id)? {
             problem @ (NodeProblem::Down | NodeProblem::NotReachedBy(_)) => {
                 format!("{problem}; its last address was {}", member.addresses.peer)
             }
             problem => problem.to_string(),
         };
         let since = unreachable_since(context, member.node_id);
-        Some(Reading { since, ..Reading::fact(ObjectRef::Node(member.node_id), why) })
+        Some(Reading { since, ..Reading::fact(ObjectRef::Node(member.node_id), reason) })
     });
     unhealthy.collect()
 }
@@ -280,12 +280,12 @@ fn nodes_wanted<'a>(reports: impl Iterator<Item = &'a NodeReport>) -> Reading {
 fn waiting_rollouts(state: &State, reports: &[NodeReport]) -> Vec<Reading> {
     let running = approvals::reported(state, reports);
     let said = state.rollouts.active().filter_map(|rollout| {
-        let why = match &rollout.phase {
-            RolloutPhase::Held { why } => format!("held until a person decides: {why}"),
+        let reason = match &rollout.phase {
+            RolloutPhase::Held { why: reason } => format!("held until a person decides: {reason}"),
             RolloutPhase::Paused { by, .. } => format!("paused by {}", by.as_str()),
             _ => running.get(rollout.name.as_str())?.why.clone(),
         };
-        Some(Reading::fact(ObjectRef::rollout(rollout.name.as_str()), why))
+        Some(Reading::fact(ObjectRef::rollout(rollout.name.as_str()), reason))
     });
     said.collect()
 }

@@ -49,13 +49,13 @@ pub(super) fn update(
     let policy = &*watched.policy;
     let mut firing = Vec::new();
     let mut pending = Vec::new();
-    let mut began = None::<String>;
+    let mut started = None::<String>;
     for (about, detail) in &resource.details {
         let Some(episode) = Episode::read(detail) else { continue };
         let subjects: &mut Vec<&str> =
             if episode.state == AlertState::Pending { &mut pending } else { &mut firing };
         subjects.push(about);
-        began = began.into_iter().chain([episode.since]).min();
+        started = started.into_iter().chain([episode.since]).min();
     }
     let known = AlertStatus::new(resource);
     let names: Vec<&str> = policy.alert.notify.iter().map(String::as_str).collect();
@@ -81,7 +81,7 @@ pub(super) fn update(
     }
     let status = AlertStatus {
         state: state.to_owned(),
-        since: began.unwrap_or_else(|| seconds(now)),
+        since: started.unwrap_or_else(|| seconds(now)),
         reason,
         problem,
     };

@@ -386,11 +386,11 @@ fn ten_thousand_alerts_each_find_their_own_model() {
     let ill = world.reports(1, 50, 50);
     let watched = world.watched();
     let live = world.nodes.iter().copied().collect();
-    let began = Instant::now();
+    let started = Instant::now();
     let mut context = EvaluationContext::new(KINDS, &world.cluster.state, &live, &ill, &no_absences);
     let now = EvaluationTime { log_time: LogTime::default(), wall: Timestamp::UNIX_EPOCH };
     let details = evaluate(&watched, &[], &mut context, now);
-    eprintln!("a round of 10,000 alerts over 1,000 models takes {:?}", began.elapsed());
+    eprintln!("a round of 10,000 alerts over 1,000 models takes {:?}", started.elapsed());
     let names: Vec<String> =
         details.iter().map(|update| format!("{} {}", update.key.name, update.about)).collect();
     assert_eq!(names.len(), 10);

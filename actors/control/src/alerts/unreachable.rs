@@ -36,8 +36,8 @@ pub(super) fn contacts(state: &State) -> Contacts<'_> {
 pub(super) fn findings(state: &State) -> Vec<Problem> {
     let contacts = contacts(state);
     let finding = |about: ObjectRef, command: String, names: &[&str], others: usize| {
-        let why = problem(&contacts, names, others)?;
-        Some(Problem::new(Signal::ContactFailing.name(), about, why, command))
+        let reason = problem(&contacts, names, others)?;
+        Some(Problem::new(Signal::ContactFailing.name(), about, reason, command))
     };
     let of_alerts = all_of::<Alert>(state).filter_map(|alert| {
         let Document { spec } = serde_json::from_str(&alert.document).ok()?;
@@ -60,8 +60,8 @@ pub(super) fn problem(contacts: &Contacts<'_>, names: &[&str], others: usize) ->
     let undeclared =
         |name: &&str| (!contacts.contains_key(name)).then(|| format!("there is no contact '{name}'"));
     let failing = |name: &&str| {
-        let why = contacts.get(name)?.as_ref()?;
-        Some(format!("contact {name}: {why}"))
+        let reason = contacts.get(name)?.as_ref()?;
+        Some(format!("contact {name}: {reason}"))
     };
     let undeclared: Vec<String> = names.iter().filter_map(undeclared).collect();
     let failing: Vec<String> = names.iter().filter_map(failing).collect();

@@ -46,12 +46,12 @@ pub struct StepError {
 }
 
 impl StepError {
-    pub fn permanent(why: impl Display) -> Self {
-        Self { why: why.to_string(), is_transient: false, retry_after: None }
+    pub fn permanent(reason: impl Display) -> Self {
+        Self { why: reason.to_string(), is_transient: false, retry_after: None }
     }
 
-    pub fn transient(why: impl Display) -> Self {
-        Self { is_transient: true, ..Self::permanent(why) }
+    pub fn transient(reason: impl Display) -> Self {
+        Self { is_transient: true, ..Self::permanent(reason) }
     }
 }
 

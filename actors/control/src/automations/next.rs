@@ -82,12 +82,12 @@ pub(super) struct RunOutcome {
 }
 
 impl RunOutcome {
-    pub fn done(why: impl Into<String>) -> Self {
-        Self { stage: RunState::Done, why: why.into(), ..Self::default() }
+    pub fn done(reason: impl Into<String>) -> Self {
+        Self { stage: RunState::Done, why: reason.into(), ..Self::default() }
     }
 
-    pub fn failed(why: impl Into<String>) -> Self {
-        Self { stage: RunState::Failed, why: why.into(), ..Self::default() }
+    pub fn failed(reason: impl Into<String>) -> Self {
+        Self { stage: RunState::Failed, why: reason.into(), ..Self::default() }
     }
 }
 
@@ -219,16 +219,16 @@ fn pause(one: &AutomationState, run: &RunRecord, now: StepTime) -> Option<String
 /// Returns the time at which the run before this one could take its first step. A run that had to wait began earlier.
 fn last_start(one: &AutomationState, run: &RunRecord, every: Duration) -> Option<Timestamp> {
     let mut last: Option<(Timestamp, Timestamp)> = None;
-    for AutomationRun { began, ended, again, .. } in
+    for AutomationRun { began: started, ended, again, .. } in
         one.runs.iter().filter(|known| known.id < run.id).map(|known| &known.run)
     {
-        let (Ok(began), Ok(ended)) = (began.parse::<Timestamp>(), ended.parse::<Timestamp>()) else {
+        let (Ok(started), Ok(ended)) = (started.parse::<Timestamp>(), ended.parse::<Timestamp>()) else {
             continue;
         };
         let start = match last {
-            Some((start, end)) if !again => began.max(end).max(start.checked_add(every).unwrap_or(began)),
-            Some((_, end)) => began.max(end),
-            None => began,
+            Some((start, end)) if !again => started.max(end).max(start.checked_add(every).unwrap_or(started)),
+            Some((_, end)) => started.max(end),
+            None => started,
         };
         // If `every` was shorter then, the run did not wait so long.
         last = Some((start.min(ended), ended));
@@ -300,17 +300,17 @@ fn under_way(rollout: &Rollout) -> RunStep {
     match &rollout.phase {
         RolloutPhase::Running => RunStep::Wait(format!("rollout {name} is under way")),
         RolloutPhase::Paused { .. } => RunStep::Wait(format!("rollout {name} is paused")),
-        RolloutPhase::Held { why } => RunStep::Wait(format!("rollout {name} is held: {why}")),
-        RolloutPhase::Finished { ending, why, .. } => {
+        RolloutPhase::Held { why: reason } => RunStep::Wait(format!("rollout {name} is held: {reason}")),
+        RolloutPhase::Finished { ending, why: reason, .. } => {
             let stage = match ending {
                 RolloutOutcome::Promoted | RolloutOutcome::Completed => RunState::Done,
                 RolloutOutcome::RolledBack | RolloutOutcome::Aborted | RolloutOutcome::Undone => {
                     RunState::Failed
                 }
             };
-            let why = format!("rollout {name} was {}: {why}", outcome_name(*ending));
+            let reason = format!("rollout {name} was {}: {reason}", outcome_name(*ending));
             // The rollout has notified the contacts itself.
-            RunStep::End(RunOutcome { stage, why, rollout: name.to_string(), is_reported: true })
+            RunStep::End(RunOutcome { stage, why: reason, rollout: name.to_string(), is_reported: true })
         }
     }
 }
@@ -327,11 +327,11 @@ pub(super) fn end_run(
     outcome: RunOutcome,
     now: StepTime,
 ) -> DetailUpdate {
-    let RunOutcome { stage, why, rollout, is_reported } = outcome;
-    let why = shortened(&why, WHY_CHARACTERS_MAX);
+    let RunOutcome { stage, why: reason, rollout, is_reported } = outcome;
+    let reason = shortened(&reason, WHY_CHARACTERS_MAX);
     let was_notified = one.before(run).next().is_some_and(|before| before.run.is_notified);
     let notification = match stage {
-        RunState::Failed if !is_reported && !is_known(one, run, &why) => Some(RunNotification::Fails),
+        RunState::Failed if !is_reported && !is_known(one, run, &reason) => Some(RunNotification::Fails),
         RunState::Done if was_notified => Some(RunNotification::Works),
         _ => None,
     };
@@ -342,7 +342,7 @@ pub(super) fn end_run(
     let spec = one.spec.clone();
     let run_now = AutomationRun {
         state: stage,
-        why,
+        why: reason,
         ended,
         rollout,
         notification,
@@ -356,12 +356,12 @@ pub(super) fn end_run(
 
 /// Whether contacts know of this failure: the same version has failed in the same way before, or nothing has worked
 /// since. Thus an alias that moves back and forth is reported once.
-fn is_known(one: &AutomationState, run: &RunRecord, why: &str) -> bool {
+fn is_known(one: &AutomationState, run: &RunRecord, reason: &str) -> bool {
     let version = &run.run.version;
     let mut has_worked = false;
     one.before(run).any(|before| {
         has_worked |= before.run.state == RunState::Done;
-        let is_same = if version.is_empty() { !has_worked } else { before.run.why == why };
+        let is_same = if version.is_empty() { !has_worked } else { before.run.why == reason };
         is_same && before.run.state == RunState::Failed && before.run.version == *version
     })
 }
@@ -377,10 +377,14 @@ pub(super) fn record_failure(
     if !error.is_transient || tries >= TRIES_MAX {
         return end_run(one, run, RunOutcome::failed(error.why.as_str()), now);
     }
-    let why = shortened(&error.why, WHY_CHARACTERS_MAX);
+    let reason = shortened(&error.why, WHY_CHARACTERS_MAX);
     let requested = error.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX);
     let retry_after_seconds = requested.as_secs_f64().ceil() as u32;
-    update_run(&one.resource, run, &AutomationRun { tries, why, retry_after_seconds, ..run.run.clone() })
+    update_run(
+        &one.resource,
+        run,
+        &AutomationRun { tries, why: reason, retry_after_seconds, ..run.run.clone() },
+    )
 }
 
 /// Removes old runs from the log.
@@ -412,7 +416,7 @@ pub(super) fn forecast(one: &AutomationState, run: AutomationRun, state: &State,
     match step(one, &known, state, now) {
         RunStep::Push => format!("would push {} of {model}{}", known.run.version, then(&known.run.version)),
         RunStep::Start(name) => format!("would start rollout {name}"),
-        RunStep::Wait(why) => format!("would wait: {why}"),
+        RunStep::Wait(reason) => format!("would wait: {reason}"),
         RunStep::End(outcome) => format!("would change nothing: {}", outcome.why),
         RunStep::Resolve | RunStep::Call => format!("would {}", one.automation.action.describe()),
     }

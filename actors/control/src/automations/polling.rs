@@ -125,37 +125,37 @@ fn repeatable<'a>(one: &'a AutomationState, open: &'a RunRecord) -> Option<&'a A
 }
 
 fn end_like(one: &AutomationState, open: &RunRecord, last: &AutomationRun, now: StepTime) -> DetailUpdate {
-    let why = match last.state {
+    let reason = match last.state {
         RunState::Failed => last.why.clone(),
         _ => format!("nothing new: {} is still {}", one.automation.shown_source(), last.version),
     };
     end_run(
         one,
         open,
-        RunOutcome { stage: last.state, why, rollout: last.rollout.clone(), is_reported: true },
+        RunOutcome { stage: last.state, why: reason, rollout: last.rollout.clone(), is_reported: true },
         now,
     )
 }
 
 /// Notes a failed poll. After the contacts were notified, only a new reason is written to the log.
-pub(super) fn on_failure(one: &AutomationState, why: &str, now: StepTime) -> Option<DetailUpdate> {
+pub(super) fn on_failure(one: &AutomationState, reason: &str, now: StepTime) -> Option<DetailUpdate> {
     let known = PollFailure::new(&one.resource).unwrap_or_default();
-    let why = shortened(why, WHY_CHARACTERS_MAX);
+    let reason = shortened(reason, WHY_CHARACTERS_MAX);
     if known.failures >= FAILURES_BEFORE_NOTIFYING {
-        if why == known.why {
+        if reason == known.why {
             return None;
         }
         let detail = one.resource.details.get(SOURCE)?;
         let is_old = now.log_micros.saturating_sub(detail.at.as_micros()) > REASON_AGE_MAX_MICROS;
         let is_outdated = is_old || detail.index < one.resource.revision;
-        return is_outdated.then(|| update_failure(one, &PollFailure { why, tell: None, ..known }));
+        return is_outdated.then(|| update_failure(one, &PollFailure { why: reason, tell: None, ..known }));
     }
     let failures = known.failures + 1;
     let notifies = failures == FAILURES_BEFORE_NOTIFYING;
     let failure = PollFailure {
         state: "failing".to_owned(),
         since: if known.since.is_empty() { format_time(now.wall) } else { known.since },
-        why,
+        why: reason,
         failures,
         tell: notifies.then_some(RunNotification::Fails),
         notify: if notifies { one.automation.notify.clone() } else { Vec::new() },

@@ -26,9 +26,9 @@ fn failing_automations(cluster: &ClusterView<'_>) -> Vec<Reading> {
             "waiting" => "it cannot run",
             _ => return None,
         };
-        let why = format!("{problem}: {}", status["reason"].as_str().unwrap_or_default());
+        let reason = format!("{problem}: {}", status["reason"].as_str().unwrap_or_default());
         let since = status["since"].as_str().and_then(|since| since.parse().ok());
-        Some(Reading { since, ..Reading::fact(ObjectRef::from(&automation.key), why) })
+        Some(Reading { since, ..Reading::fact(ObjectRef::from(&automation.key), reason) })
     });
     readings.collect()
 }

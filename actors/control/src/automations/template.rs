@@ -65,9 +65,9 @@ impl Template {
 
     /// Returns the plan for a version that exists only here.
     fn example(&self) -> Result<RolloutSpec, FieldError> {
-        let wrong = |error: &dyn std::fmt::Display| FieldError::new("spec", error.to_string());
-        let model = "any".parse::<ModelName>().map_err(|error| wrong(&error))?;
-        let to = "new".parse::<VersionLabel>().map_err(|error| wrong(&error))?;
+        let invalid = |error: &dyn std::fmt::Display| FieldError::new("spec", error.to_string());
+        let model = "any".parse::<ModelName>().map_err(|error| invalid(&error))?;
+        let to = "new".parse::<VersionLabel>().map_err(|error| invalid(&error))?;
         let ordinal = |version: &VersionChoice| Ordinal::new(if version.is_some() { 2 } else { 1 });
         let Ok(plan) = self.plan(&model, &to)?.resolved(|version| Ok::<_, Infallible>(ordinal(version)));
         Ok(plan)

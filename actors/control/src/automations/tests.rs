@@ -87,11 +87,11 @@ impl World {
                             .chain(polling::on_resolved(&one, &resolved, now)),
                     );
                 }
-                Err(why) => news.extend(polling::on_failure(&one, why, now)),
+                Err(reason) => news.extend(polling::on_failure(&one, reason, now)),
             },
             Some((run, RunStep::Resolve)) => match source {
                 Ok(resolved) => news.extend(polling::on_resolved(&one, &resolved, now)),
-                Err(why) => news.push(record_failure(&one, run, &StepError::transient(why), now)),
+                Err(reason) => news.push(record_failure(&one, run, &StepError::transient(reason), now)),
             },
             Some((run, RunStep::Push | RunStep::Call)) if self.refusal.is_some() => {
                 news.push(record_failure(&one, run, self.refusal.as_ref().unwrap(), now));
@@ -218,11 +218,11 @@ fn an_alias_that_moves_back_and_forth_starts_each_rollout_once_and_tells_it_once
     }
     assert_eq!(world.rollouts(), ["champion-v1", "champion-v2"]);
     assert!(world.cluster.state.rollouts.active().next().is_none());
-    let why = "rollout champion-v2 has ended before, and is not started again by itself; `starling automation run champion` starts it";
+    let reason = "rollout champion-v2 has ended before, and is not started again by itself; `starling automation run champion` starts it";
     assert_eq!(
         world.take_told(),
         [
-            format!("contact:ml: Automation champion has failed: {why}"),
+            format!("contact:ml: Automation champion has failed: {reason}"),
             "contact:ml: Automation champion works again: v1 answers all requests of churn".to_owned(),
         ]
     );
@@ -257,8 +257,8 @@ fn a_rollout_of_somebody_else_has_to_end_first() {
 #[test]
 fn a_model_that_fails_its_checks_is_told_once_and_the_next_one_is_tried() {
     let mut world = champion();
-    let why = "not a model that can be served: it is cut off".to_owned();
-    world.refusal = Some(StepError::permanent(why));
+    let reason = "not a model that can be served: it is cut off".to_owned();
+    world.refusal = Some(StepError::permanent(reason));
     world.rounds(30, Ok("v2"));
     assert_eq!(
         world.take_told(),

@@ -18,12 +18,12 @@ pub fn on_apply(key: &ResourceKey, document: &str, state: &State) -> Option<Stri
     let name = key.name.as_str();
     match key.kind.as_str() {
         Alert::NAME => {
-            let why = alerts::cannot_fire(&spec::<Alert>(document)?.when.read().ok()?, state)?;
-            Some(format!("alert {name} cannot fire: {why}"))
+            let reason = alerts::cannot_fire(&spec::<Alert>(document)?.when.read().ok()?, state)?;
+            Some(format!("alert {name} cannot fire: {reason}"))
         }
         Silence::NAME => {
-            let why = alerts::matches_nothing(&spec::<Silence>(document)?, state)?;
-            Some(format!("silence {name} has no effect: {why}"))
+            let reason = alerts::matches_nothing(&spec::<Silence>(document)?, state)?;
+            Some(format!("silence {name} has no effect: {reason}"))
         }
         PassThrough::NAME => {
             let clash = spec::<PassThrough>(document)?.clash_with_output(state.models.get(name)?)?;

@@ -28,14 +28,14 @@ pub struct Alertmanager {
 pub(super) fn alerts(message: &Message) -> Value {
     let at = message.at.as_unix_micros();
     if message.alerts.is_empty() {
-        let lasts = match message.condition {
+        let duration = match message.condition {
             SubjectState::Problem | SubjectState::StillProblem => LASTS_MAX,
             SubjectState::Over => Duration::ZERO,
             SubjectState::Notice => NOTICE_LASTS,
             SubjectState::Test => TEST_LASTS,
         };
         let mut alert = alert(message, &whole(message));
-        alert["endsAt"] = json!(rfc_3339(at + lasts.as_micros() as u64));
+        alert["endsAt"] = json!(rfc_3339(at + duration.as_micros() as u64));
         return json!([alert]);
     }
     // A firing alert has no end time. It is repeated every minute, and the Alertmanager ends it if it hears

@@ -215,7 +215,7 @@ mod tests {
 
     #[test]
     fn the_status_follows_from_the_last_message_and_the_secrets() {
-        let missing = |why: &str| BTreeMap::from([(REVISION, why.to_owned())]);
+        let missing = |reason: &str| BTreeMap::from([(REVISION, reason.to_owned())]);
         let here = || ContactFacts { unreadable: missing("X is not set"), ..now() };
         let elsewhere = || {
             let unreadable_elsewhere = BTreeMap::from([(REVISION, (2, "node 2: X is not set".to_owned()))]);

@@ -213,12 +213,12 @@ impl NotificationDispatcher {
         loop {
             let state = Arc::clone(&applied.borrow_and_update().state);
             let looking = Arc::clone(&state);
-            let began = Instant::now();
+            let started = Instant::now();
             if let Ok(missing) = tokio::task::spawn_blocking(move || unreadable(&looking)).await {
                 *self.missing.lock() = missing;
             }
             // Checking ten thousand contacts takes a while.
-            tokio::time::sleep((began.elapsed() * 10).clamp(PAUSE, LOOK_EVERY)).await;
+            tokio::time::sleep((started.elapsed() * 10).clamp(PAUSE, LOOK_EVERY)).await;
             let changed = applied.wait_for(|applied| !applied.state.resources.is_same(&state.resources));
             if let Ok(Err(_)) = tokio::time::timeout(LOOK_EVERY, changed).await {
                 return;
@@ -238,9 +238,9 @@ impl NotificationDispatcher {
             if !silent.remove(&report.node_id) {
                 continue;
             }
-            for MissingSecret { revision, why } in report.missing_secrets {
-                let why = format!("node {}, which may become the leader: {why}", report.node_id);
-                unreadable_elsewhere.entry(LogIndex::new(revision)).or_insert((report.node_id, why));
+            for MissingSecret { revision, why: reason } in report.missing_secrets {
+                let reason = format!("node {}, which may become the leader: {reason}", report.node_id);
+                unreadable_elsewhere.entry(LogIndex::new(revision)).or_insert((report.node_id, reason));
             }
         }
         ContactFacts { unreadable_elsewhere, silent, ..facts }
@@ -251,7 +251,9 @@ impl NotificationDispatcher {
 fn missing_secrets(missing: &Mutex<BTreeMap<LogIndex, String>>) -> Vec<MissingSecret> {
     let missing = missing.lock();
     let reported = missing.iter().take(MISSING_MAX);
-    reported.map(|(revision, why)| MissingSecret { revision: revision.get(), why: why.clone() }).collect()
+    reported
+        .map(|(revision, reason)| MissingSecret { revision: revision.get(), why: reason.clone() })
+        .collect()
 }
 
 /// Reads secrets on other threads than those of Raft, because a file may be on a remote disk.
@@ -279,7 +281,7 @@ impl Controller for NotificationDispatcher {
         let looking = Arc::clone(state);
         let leader = self.consensus.node_id();
         let unreadable = tokio::task::spawn_blocking(move || unreadable(&looking)).await.unwrap_or_default();
-        let here = |(revision, why)| (revision, format!("node {leader}, the leader: {why}"));
+        let here = |(revision, reason)| (revision, format!("node {leader}, the leader: {reason}"));
         let unreadable = unreadable.into_iter().map(here).collect();
         let facts =
             self.with_others(state, ContactFacts { unreadable, now: now(), ..ContactFacts::default() });

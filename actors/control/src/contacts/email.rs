@@ -50,23 +50,25 @@ pub enum TlsMode {
 
 impl Email {
     pub(super) fn check(&self) -> Result<(), FieldError> {
-        let wrong = |path: &str, problem: String| FieldError::new(format!("spec.email.{path}"), problem);
-        self.host_and_port()
-            .ok_or_else(|| wrong("server", format!("is '{}' and must be HOST or HOST:PORT", self.server)))?;
+        let invalid = |path: &str, problem: String| FieldError::new(format!("spec.email.{path}"), problem);
+        self.host_and_port().ok_or_else(|| {
+            invalid("server", format!("is '{}' and must be HOST or HOST:PORT", self.server))
+        })?;
         let mailbox = |path: &str, text: &str| {
             let parsed: Result<Mailbox, _> = text.parse();
-            parsed
-                .map_err(|_| wrong(path, format!("'{text}' is not an email address such as ops@example.org")))
+            parsed.map_err(|_| {
+                invalid(path, format!("'{text}' is not an email address such as ops@example.org"))
+            })
         };
         mailbox("from", &self.from)?;
         for (index, to) in self.to.iter().enumerate() {
             mailbox(&format!("to[{index}]"), to)?;
         }
         if self.to.is_empty() || self.to.len() > RECIPIENTS_MAX {
-            return Err(wrong("to", format!("must name 1 to {RECIPIENTS_MAX} addresses")));
+            return Err(invalid("to", format!("must name 1 to {RECIPIENTS_MAX} addresses")));
         }
         if self.username.is_some() != self.password.is_some() {
-            return Err(wrong("username", "and password must be set together".to_owned()));
+            return Err(invalid("username", "and password must be set together".to_owned()));
         }
         Ok(())
     }
@@ -94,19 +96,19 @@ impl Email {
         password: Option<String>,
         missed: &UndeliveredMail,
     ) -> Result<(), DeliveryError> {
-        let wrong = |error: &dyn std::fmt::Display| DeliveryError::Address(error.to_string());
-        let from = self.from.parse::<Mailbox>().map_err(|error| wrong(&error))?;
+        let invalid = |error: &dyn std::fmt::Display| DeliveryError::Address(error.to_string());
+        let from = self.from.parse::<Mailbox>().map_err(|error| invalid(&error))?;
         let to: Result<Vec<Mailbox>, _> = self.to.iter().map(|to| to.parse()).collect();
-        let mut to = to.map_err(|error| wrong(&error))?;
+        let mut to = to.map_err(|error| invalid(&error))?;
         to.retain(|to| missed.later.is_empty() || missed.later.contains_key(&to.email.to_string()));
         let (host, port) = self
             .host_and_port()
-            .ok_or_else(|| wrong(&format_args!("'{}' is not a mail server", self.server)))?;
+            .ok_or_else(|| invalid(&format_args!("'{}' is not a mail server", self.server)))?;
         let login =
             self.username.clone().zip(password).map(|(name, password)| Credentials::new(name, password));
         let server = SmtpServer { host, port, tls: self.tls, login };
         let mail = |to: &[Mailbox]| {
-            let mail = self.mail(message, cluster, to).map_err(|error| wrong(&error))?;
+            let mail = self.mail(message, cluster, to).map_err(|error| invalid(&error))?;
             Ok(mail.formatted())
         };
         let (now_missed, has_told_somebody) = server.send(&from.email, to, mail).await?;
@@ -141,8 +143,8 @@ impl Email {
             message.labels.iter().map(|(name, value)| format!("{name}: {value}\n")).collect();
         let links = message.runbook.as_deref().into_iter().chain(message.url());
         let links: String = links.map(|link| format!("    {link}\n")).collect();
-        let Message { title, why, command, .. } = message;
-        let body = format!("{title}\n\n{why}\n\n{labels}\n    {command}\n{links}");
+        let Message { title, why: reason, command, .. } = message;
+        let body = format!("{title}\n\n{reason}\n\n{labels}\n    {command}\n{links}");
         Ok(mail.body(body)?)
     }
 }

@@ -69,12 +69,12 @@ impl LastDelivery {
             Err(error) if error.is_partial() => DeliveryResult::PartlyTold,
             Err(_) => DeliveryResult::NotTold,
         };
-        let why = outcome.as_ref().err().map(ToString::to_string).unwrap_or_default();
+        let reason = outcome.as_ref().err().map(ToString::to_string).unwrap_or_default();
         let thread = if message.entry.is_some() { message.about.clone() } else { String::new() };
-        let why = shortened(&why, WHY_CHARACTERS_MAX);
+        let reason = shortened(&reason, WHY_CHARACTERS_MAX);
         let revision = told.revision.get();
         let after_status = ContactStatus::new(now).map(|status| status.since).unwrap_or_default();
-        Self { state, why, revision, entry: message.entry, thread, after_status }
+        Self { state, why: reason, revision, entry: message.entry, thread, after_status }
     }
 
     /// Returns `None` if no message was sent, or if a newer binary has written the result.

@@ -40,7 +40,7 @@ pub(super) fn events(message: &Message, routing_key: &str, source: &str) -> Vec<
     let is_test = message.condition == SubjectState::Test;
     let summary = match message.why.as_str() {
         "" => message.title.clone(),
-        why => format!("{}: {why}", message.title),
+        reason => format!("{}: {reason}", message.title),
     };
     let mut trigger = json!({
         "routing_key": routing_key,

@@ -21,12 +21,12 @@ pub struct Slack {
 }
 
 pub(super) fn body(message: &Message) -> Value {
-    let Message { title, why, labels, command, runbook, .. } = message;
-    let sentence = if why.is_empty() { title.clone() } else { format!("{title}: {why}") };
-    let section = if why.is_empty() {
+    let Message { title, why: reason, labels, command, runbook, .. } = message;
+    let sentence = if reason.is_empty() { title.clone() } else { format!("{title}: {reason}") };
+    let section = if reason.is_empty() {
         format!("*{}*", escaped(title))
     } else {
-        format!("*{}*\n{}", escaped(title), escaped(why))
+        format!("*{}*\n{}", escaped(title), escaped(reason))
     };
     let markdown = |text: &str, max| json!({ "type": "mrkdwn", "text": shortened(text, max) });
     let fields = labels.iter().map(|(name, value)| format!("*{name}*\n{}", escaped(value)));
@@ -58,15 +58,15 @@ mod tests {
 
     #[test]
     fn a_channel_reads_what_happened_why_and_the_command_that_shows_more() {
-        let why = "p99 of v2 &gt; 1 s &amp; &lt;!channel&gt;";
+        let reason = "p99 of v2 &gt; 1 s &amp; &lt;!channel&gt;";
         assert_eq!(
             body(&example(SubjectState::Problem)),
             json!({
-                "text": format!("Rollout digits-v2 of model digits is held: {why}"),
+                "text": format!("Rollout digits-v2 of model digits is held: {reason}"),
                 "blocks": [
                     {
                         "type": "section",
-                        "text": { "type": "mrkdwn", "text": format!("*Rollout digits-v2 of model digits is held*\n{why}") },
+                        "text": { "type": "mrkdwn", "text": format!("*Rollout digits-v2 of model digits is held*\n{reason}") },
                         "fields": [
                             { "type": "mrkdwn", "text": "*model*\ndigits" },
                             { "type": "mrkdwn", "text": "*rollout*\ndigits-v2" },

@@ -74,8 +74,8 @@ impl SmtpServer<'_> {
         let (to, unwritable): (Vec<Mailbox>, Vec<Mailbox>) =
             to.into_iter().partition(|to| speaks_utf_8 || is_ascii(&to.email));
         for to in unwritable {
-            let why = "the server takes no address with such letters (SMTPUTF8)".to_owned();
-            missed.never.insert(to.email.to_string(), why);
+            let reason = "the server takes no address with such letters (SMTPUTF8)".to_owned();
+            missed.never.insert(to.email.to_string(), reason);
         }
         let mail = if to.is_empty() { Vec::new() } else { mail(&to)? };
         let mut parameters = Vec::new();

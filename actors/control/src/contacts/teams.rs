@@ -34,13 +34,13 @@ fn card(message: &Message) -> Value {
     command["fontType"] = json!("Monospace");
     let facts: Vec<Value> =
         message.labels.iter().map(|(name, value)| json!({ "title": name, "value": value })).collect();
-    let why = (!message.why.is_empty()).then(|| text(&message.why));
+    let reason = (!message.why.is_empty()).then(|| text(&message.why));
     let more = [json!({ "type": "FactSet", "facts": facts }), command];
     let runbook = message.runbook.iter().filter(|page| page.starts_with("http"));
     let links = runbook.map(|page| ("Runbook", page.as_str()));
     let links = links.chain(message.url().map(|url| ("Open in Starling", url)));
     let actions = links.map(|(title, url)| json!({ "type": "Action.OpenUrl", "title": title, "url": url }));
-    let body: Vec<Value> = [title].into_iter().chain(why).chain(more).collect();
+    let body: Vec<Value> = [title].into_iter().chain(reason).chain(more).collect();
     json!({
         "$schema": "http://adaptivecards.io/schemas/adaptive-card.json",
         "type": "AdaptiveCard",

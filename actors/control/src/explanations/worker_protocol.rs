@@ -71,7 +71,7 @@ pub async fn explain(
     ended.map_err(|lost| format!("the process that explains answers has failed: {lost}"))?;
     match said {
         Some(ExplainReply::Explained) => {}
-        Some(ExplainReply::Failed(why)) => return Err(why),
+        Some(ExplainReply::Failed(reason)) => return Err(reason),
         None => return Err("the process that explains answers ended without a reply".to_owned()),
     }
     let factors = tokio::fs::read(task.folder.join(FACTORS)).await.map_err(|error| error.to_string())?;

@@ -150,7 +150,7 @@ impl Boots {
         let oldest = self.oldest(now);
         let mut forgotten = Vec::new();
         // When a life began, all decisions of earlier lives had been made.
-        let began_long_ago = |life: &BootRecord| life.began.is_some_and(|began| began <= oldest);
+        let began_long_ago = |life: &BootRecord| life.began.is_some_and(|started| started <= oldest);
         let newest_old = self.lives.iter().rev().find(|(_, life)| began_long_ago(life));
         if let Some(first) = newest_old.map(|(boot, _)| *boot).filter(|boot| *boot > self.first) {
             self.first = first;
@@ -190,8 +190,8 @@ impl From<StoredLife> for BootRecord {
     fn from(stored: StoredLife) -> Self {
         let times = stored.mark_times.into_iter().map(LogTime::from_micros);
         let marks = times.zip(stored.mark_sequences).collect();
-        let began = stored.began.map(LogTime::from_micros);
-        Self { began, decided: stored.decided, has_ended: stored.has_ended, marks }
+        let started = stored.began.map(LogTime::from_micros);
+        Self { began: started, decided: stored.decided, has_ended: stored.has_ended, marks }
     }
 }
 

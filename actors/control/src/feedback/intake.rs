@@ -131,9 +131,9 @@ impl Intake {
             // If an epoch is still in the future after that, it never existed.
             self.replicated.catch_up(CATCH_UP_TIMEOUT).await.map_err(|_| FeedbackError::Behind)?;
         }
-        let began = Instant::now();
+        let started = Instant::now();
         let taken = self.store.take(items).await?;
-        self.metrics.keep_seconds.observe(began.elapsed().as_secs_f64());
+        self.metrics.keep_seconds.observe(started.elapsed().as_secs_f64());
         self.metrics.count_answers(taken.iter().map(|taken| &taken.answer));
         let committed = if wait_counted { self.wait_committed(&taken, deadline).await } else { 0 };
         let answers = taken.into_iter().map(|PendingReceipt { answer, delta }| Receipt {

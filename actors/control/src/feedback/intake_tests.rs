@@ -334,16 +334,16 @@ async fn the_log_gets_at_most_four_entries_per_second_whatever_the_traffic() {
     let folder = tempfile::tempdir().unwrap();
     let world = Arc::new(World::default());
     let home = world.start(HOME, folder.path());
-    let began = Instant::now();
+    let started = Instant::now();
     let mut sequence = 0;
-    while began.elapsed() < Duration::from_millis(1_200) {
+    while started.elapsed() < Duration::from_millis(1_200) {
         let items: Vec<_> = (sequence + 1..=sequence + 50).map(feedback).collect();
         sequence += 50;
         tell(&home, &items, false).await.unwrap();
     }
     world.wait_for_count(sequence).await;
     let entries = world.entries.load(Ordering::SeqCst);
-    let quarters = began.elapsed().as_millis() as u64 / 250;
+    let quarters = started.elapsed().as_millis() as u64 / 250;
     assert!((2..=quarters + 1).contains(&entries), "{entries} entries in {quarters} quarters of a second");
 }
 

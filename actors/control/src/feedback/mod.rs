@@ -244,7 +244,9 @@ impl FeedbackHandle {
                 let to = custodian(&state, &health, cluster.consensus.node_id());
                 let to = to.map_err(FeedbackError::Unavailable)?;
                 let kept = peer_service::enqueue_at(&cluster.peers, to, home, parcel.items).await;
-                kept.map_err(|why| FeedbackError::Unavailable(format!("node {to} has not taken it: {why}")))?;
+                kept.map_err(|reason| {
+                    FeedbackError::Unavailable(format!("node {to} has not taken it: {reason}"))
+                })?;
                 store.delivered(home, parcel.until).await?;
             }
         }

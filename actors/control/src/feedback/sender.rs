@@ -106,11 +106,11 @@ impl CreditSender {
             self.confirm(confirmed).await;
             return Ok(true);
         }
-        let began = Instant::now();
+        let started = Instant::now();
         match self.replicated.propose(&sealed, PROPOSE_TIMEOUT).await {
             Ok(()) => {
                 self.metrics.deltas.inc();
-                self.metrics.commit_seconds.observe(began.elapsed().as_secs_f64());
+                self.metrics.commit_seconds.observe(started.elapsed().as_secs_f64());
                 self.confirm(sealed.number).await;
             }
             Err(DeltaError::NotNow(reason)) => {

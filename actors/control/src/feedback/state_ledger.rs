@@ -62,7 +62,7 @@ impl ArmLookup for StateLedger {
         let credited = learners.iter().find_map(|learner| Some((learner, learner.credited_epoch(decision)?)));
         let Some((learner, epoch)) = credited else { return Err(no_learner(learners, decision)) };
         let name = &learner.name;
-        let outside = |why: &str| Err(NoCredit::NotInExperiment(why.to_owned()));
+        let outside = |reason: &str| Err(NoCredit::NotInExperiment(reason.to_owned()));
         let Some(rule) = &learner.rule else {
             return outside(&format!("rollout '{name}', which owned the route then, learns from no rewards"));
         };

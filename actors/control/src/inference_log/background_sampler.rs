@@ -76,23 +76,23 @@ impl InferenceLogInner {
             } else {
                 self.freeze(state, &declared, &factors, &model, &missing).await
             };
-            let why = match frozen {
+            let reason = match frozen {
                 Ok(frozen) => {
                     details.extend(frozen);
                     None
                 }
-                Err(why) => {
+                Err(reason) => {
                     let pause = self.config.interval;
                     let mut pauses =
                         before.map_or_else(|| Backoff::new(pause, pause * PAUSE_MAX), |before| before.pauses);
                     let again_at = Instant::now() + pauses.next_wait();
                     tried.insert(model.id, FailedSample { what, again_at, pauses });
-                    Some(why.to_string())
+                    Some(reason.to_string())
                 }
             };
-            let why =
-                why.or_else(|| unknown_member(&factors, &model).or_else(|| unknown_output(&factors, &model)));
-            statuses.extend(status(&declared, why.as_deref()));
+            let reason = reason
+                .or_else(|| unknown_member(&factors, &model).or_else(|| unknown_output(&factors, &model)));
+            statuses.extend(status(&declared, reason.as_deref()));
         }
         self.set_backgrounds(&details).await;
         for command in set_statuses(&statuses) {
@@ -120,7 +120,7 @@ impl InferenceLogInner {
             if count < ROWS_MIN {
                 let unfit = match cases.unfit.as_str() {
                     "" => String::new(),
-                    why => format!("; some do not fit version {}: {why}", version.label),
+                    reason => format!("; some do not fit version {}: {reason}", version.label),
                 };
                 return Err(InferenceLogError::Mistake(format!(
                     "the query gives {count} rows, and a background has {ROWS_MIN} at least{unfit}"

@@ -209,7 +209,7 @@ impl InferenceLogInner {
                     Ok(basis) => drop(still_known.insert(id, (made_of, Arc::clone(basis)))),
                     Err(_) => is_whole = false,
                 }
-                bases.insert(id, basis.map_err(|why| format!("version {}: {why}", version.label)));
+                bases.insert(id, basis.map_err(|reason| format!("version {}: {reason}", version.label)));
             }
         }
         *known = still_known;
@@ -300,8 +300,8 @@ impl InferenceLogInner {
                     }
                 };
                 if !self.set_backgrounds(update.as_slice()).await {
-                    let why = format!("the background of version {} still has rows", version.label);
-                    return Err(InferenceLogError::Failed(why));
+                    let reason = format!("the background of version {} still has rows", version.label);
+                    return Err(InferenceLogError::Failed(reason));
                 }
                 erased += before.decisions.len().saturating_sub(left.decisions.len()) as u64;
             }
@@ -327,8 +327,8 @@ fn allowed(cases: Cases, kept_out: &HashSet<&str>) -> ModelInferRequest {
 fn why_not_frozen(declared: &Resource, version: &Version) -> String {
     let status = declared.status.as_ref().and_then(|status| serde_json::from_str(status).ok());
     let status: serde_json::Value = status.unwrap_or_default();
-    let why = status["reason"].as_str().map(|why| format!(": {why}")).unwrap_or_default();
-    format!("version {} has no background yet{why}", version.label)
+    let reason = status["reason"].as_str().map(|reason| format!(": {reason}")).unwrap_or_default();
+    format!("version {} has no background yet{reason}", version.label)
 }
 
 #[cfg(test)]

@@ -124,12 +124,12 @@ fn readings(cluster: &ClusterView<'_>, read: fn(ObjectRef, &Drift) -> Option<Rea
         let about = ObjectRef::model(model.name.as_str());
         let is_incomplete = known.get(&model.id).is_some_and(|drift| drift.incomplete);
         let Some(reading) = known.get(&model.id).and_then(|drift| read(about.clone(), drift)) else {
-            let why = if logged.contains(model.name.as_str()) {
+            let reason = if logged.contains(model.name.as_str()) {
                 "too few predictions have been logged and compared so far"
             } else {
                 "inference logging (`capture`) is off for this model"
             };
-            return Reading { why: why.to_owned(), is_incomplete, ..Reading::amount(about, None) };
+            return Reading { why: reason.to_owned(), is_incomplete, ..Reading::amount(about, None) };
         };
         Reading { is_incomplete, ..reading }
     };
@@ -141,18 +141,22 @@ fn of_columns(about: ObjectRef, drift: &Drift) -> Option<Reading> {
         return None;
     }
     let more = (drift.drifted as usize).saturating_sub(drift.named.len());
-    let why = match drift.named.join(", ") {
+    let reason = match drift.named.join(", ") {
         named if named.is_empty() => "no column has drifted".to_owned(),
         named if more > 0 => format!("{named} and {more} more"),
         named => named,
     };
     let value = Some(f64::from(drift.drifted) / f64::from(drift.columns));
-    Some(Reading { requests: drift.rows, why, ..Reading::amount(about, value) })
+    Some(Reading { requests: drift.rows, why: reason, ..Reading::amount(about, value) })
 }
 
 fn of_predictions(about: ObjectRef, drift: &Drift) -> Option<Reading> {
-    let why = Some(drift.prediction_description.clone()).filter(|why| !why.is_empty())?;
-    Some(Reading { requests: drift.prediction_rows, why, ..Reading::amount(about, drift.prediction_factor) })
+    let reason = Some(drift.prediction_description.clone()).filter(|reason| !reason.is_empty())?;
+    Some(Reading {
+        requests: drift.prediction_rows,
+        why: reason,
+        ..Reading::amount(about, drift.prediction_factor)
+    })
 }
 
 /// Runs forever.

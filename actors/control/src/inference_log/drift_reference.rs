@@ -275,8 +275,8 @@ impl Kind for DriftReference {
     const SINCE: FeatureLevel = DRIFT_REFERENCES_SINCE;
 
     fn check(&self) -> Result<(), FieldError> {
-        let wrong = self.columns.iter().find_map(|(name, column)| Some((name, column.problem()?)));
-        wrong.map_or(Ok(()), |(name, problem)| {
+        let invalid = self.columns.iter().find_map(|(name, column)| Some((name, column.problem()?)));
+        invalid.map_or(Ok(()), |(name, problem)| {
             let problem =
                 format!("{problem}; `starling drift {} --reference FILE` writes it anew", self.model);
             Err(FieldError::new(format!("spec.columns.{name}"), problem))

@@ -375,12 +375,12 @@ impl InferenceLogInner {
             let path = piece.display().to_string();
             match work(&LogWork::ForgetPiece { piece, name: name.to_owned(), which: which.clone() }).await {
                 Ok(rows) => forgotten += rows,
-                Err(InferenceLogError::Mistake(why)) => {
-                    outcome = outcome.and(Err(InferenceLogError::Failed(why)))
+                Err(InferenceLogError::Mistake(reason)) => {
+                    outcome = outcome.and(Err(InferenceLogError::Failed(reason)))
                 }
                 Err(error) => {
-                    let why = format!("{path} cannot be searched, and is in no table; delete it: {error}");
-                    outcome = outcome.and(Err(InferenceLogError::Failed(why)));
+                    let reason = format!("{path} cannot be searched, and is in no table; delete it: {error}");
+                    outcome = outcome.and(Err(InferenceLogError::Failed(reason)));
                 }
             }
         }

@@ -45,8 +45,9 @@ impl InferenceLogInner {
         if parts.is_empty() {
             return Ok(());
         }
-        let failed =
-            |why: String| InferenceLogError::Failed(format!("node {to} has not stored the rows: {why}"));
+        let failed = |reason: String| {
+            InferenceLogError::Failed(format!("node {to} has not stored the rows: {reason}"))
+        };
         let mut client = client(&self.peers, to).map_err(failed)?;
         let call = tokio::time::timeout(STORED_WITHIN, client.store_segment(futures::stream::iter(parts)));
         match while_healthy(&self.peers, to, Box::pin(call)).await.map_err(failed)? {

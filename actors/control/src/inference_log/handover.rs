@@ -196,7 +196,7 @@ impl InferenceLogInner {
     /// Checks for data that exists only on this node, and that a copy of its tables lacks.
     fn check_nothing_is_left(&self) -> Result<(), HandoverError> {
         let unwritten = self.unwritten()?;
-        let why = if let Some(piece) = unwritten.iter().find(|piece| journal::is_put_aside(piece)) {
+        let reason = if let Some(piece) = unwritten.iter().find(|piece| journal::is_put_aside(piece)) {
             format!("{} has predictions that fit into no table; delete it", piece.display())
         } else if unwritten.iter().any(|piece| piece.starts_with(&self.batches)) {
             "it has predictions of a batch job that is still running; wait until the run ends".to_owned()
@@ -206,7 +206,7 @@ impl InferenceLogInner {
         } else {
             return Ok(());
         };
-        Err(HandoverError::Blocked(why))
+        Err(HandoverError::Blocked(reason))
     }
 
     /// The custodian's side: updates the copy of a leaving node, takes its copies of others, and syncs them all.

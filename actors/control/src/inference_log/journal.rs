@@ -162,7 +162,7 @@ impl Journal {
             }
         };
         let mut waiting = self.waiting.lock();
-        let why = match waiting {
+        let reason = match waiting {
             _ if waiting.is_closed => "closed",
             _ if waiting.bytes.saturating_add(bytes) > WAITING_BYTES_MAX && waiting.bytes.min(bytes) > 0 => {
                 "queue_full"
@@ -180,7 +180,7 @@ impl Journal {
             }
         };
         drop(waiting);
-        self.dropped.with_label_values(&[why]).inc_by(count as u64);
+        self.dropped.with_label_values(&[reason]).inc_by(count as u64);
         if let Some(told) = told {
             let _ = told.send(Err("too many wait for the disk; try again later".to_owned()));
         }
@@ -219,11 +219,11 @@ impl Journal {
 
     /// Puts a file aside that cannot be written to the tables, so that later files are not blocked. The file
     /// stays on disk so that the cause can be found.
-    pub(super) fn quarantine(&self, piece: &Path, why: &impl std::fmt::Display) -> io::Result<()> {
+    pub(super) fn quarantine(&self, piece: &Path, reason: &impl std::fmt::Display) -> io::Result<()> {
         let count = read(&fs::read(piece)?.into()).flat_map(joined_rows::split).count() as u64;
         let aside = piece.with_extension(ASIDE);
         fs::rename(piece, &aside)?;
-        tracing::error!(path = %aside.display(), count, %why, "predictions come into no table and are put aside");
+        tracing::error!(path = %aside.display(), count, why = %reason, "predictions come into no table and are put aside");
         self.dropped.with_label_values(&["put_aside"]).inc_by(count);
         Ok(())
     }
@@ -436,11 +436,11 @@ impl Writer {
                 .map_err(|full| io::Error::new(io::ErrorKind::StorageFull, full))?;
             if self.piece.is_none() {
                 if journal_bytes(folder)? > JOURNAL_BYTES_MAX {
-                    let why = format!(
+                    let reason = format!(
                         "{} GiB wait for the tables, which cannot be written",
                         JOURNAL_BYTES_MAX >> 30
                     );
-                    return Err(io::Error::new(io::ErrorKind::StorageFull, why));
+                    return Err(io::Error::new(io::ErrorKind::StorageFull, reason));
                 }
                 let path = self.next_path().with_extension(&OPEN[1..]);
                 let file = OpenOptions::new().create_new(true).append(true).open(&path)?;

@@ -87,8 +87,8 @@ fn gap_of_tables(loss: &Loss, copy: Option<CopyStamp>) -> LostRows {
 }
 
 /// For a node that wrote its rows elsewhere: only its journal is lost.
-fn gap_of_journal(loss: &Loss, lasts: Duration) -> LostRows {
-    gap(loss, loss.last_heard.as_unix_micros().cast_signed().saturating_sub(micros(lasts)))
+fn gap_of_journal(loss: &Loss, duration: Duration) -> LostRows {
+    gap(loss, loss.last_heard.as_unix_micros().cast_signed().saturating_sub(micros(duration)))
 }
 
 fn gap(loss: &Loss, from: i64) -> LostRows {
@@ -179,14 +179,14 @@ mod tests {
             note(&copied_at(20), &read(0..21, 5)).unwrap(),
             "rows that were logged between 1970-01-01T00:20:00Z and 1970-01-01T00:30:00Z may be missing, because node 7 was removed without handing over its inference log"
         );
-        for (gaps, reads, why) in [
+        for (gaps, reads, reason) in [
             (copied_at(20), read(0..20, 5), "the copy has the period"),
             (copied_at(20), read(30..60, 5), "the node was gone"),
             (copied_at(20), read(0..60, 101), "the model began to log later"),
             (copied_at(30), read(0..60, 5), "the holder of the last copy is back"),
             ([gap_of_journal(&loss(7), NOTICED_WITHIN)], read(0..29, 5), "the bucket has the period"),
         ] {
-            assert_eq!(note(&gaps, &reads), None, "{why}");
+            assert_eq!(note(&gaps, &reads), None, "{reason}");
         }
     }
 

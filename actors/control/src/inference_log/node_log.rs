@@ -147,7 +147,7 @@ pub enum InferenceLogError {
 impl From<ProcessError> for InferenceLogError {
     fn from(lost: ProcessError) -> Self {
         match lost {
-            ProcessError::Died(why) => Self::Died(why),
+            ProcessError::Died(reason) => Self::Died(reason),
             ProcessError::Spawn(_) | ProcessError::Silent(_) => Self::Failed(lost.to_string()),
         }
     }
@@ -334,7 +334,7 @@ impl InferenceLogInner {
         for node in state.members.iter().map(|member| member.node_id).filter(|id| *id != me) {
             match obstacle(&health, me, node) {
                 None => healthy.push(node),
-                Some(why) => drop(unhealthy.insert(node, format!("node {node} is not heard ({why})"))),
+                Some(reason) => drop(unhealthy.insert(node, format!("node {node} is not heard ({reason})"))),
             }
         }
         (healthy, unhealthy)
@@ -388,8 +388,8 @@ impl InferenceLogInner {
             InferenceLogError::NothingRecorded(_) if !notes.is_empty() => {
                 InferenceLogError::NothingRecorded(format!("no logged row can be read: {}", notes.join("; ")))
             }
-            InferenceLogError::Mistake(why) if !notes.is_empty() => {
-                InferenceLogError::Mistake(format!("{why}\nnote: {}", notes.join("; ")))
+            InferenceLogError::Mistake(reason) if !notes.is_empty() => {
+                InferenceLogError::Mistake(format!("{reason}\nnote: {}", notes.join("; ")))
             }
             other => other,
         };
@@ -479,9 +479,15 @@ pub(super) async fn call_worker(order: &LogWork) -> Result<LogWorkReply, Inferen
     let hear = |line: &str| said = serde_json::from_str(line).ok();
     worker_process::run(COMMAND, order.model(), order, order.secret_file(), SILENT_MAX, hear).await?;
     match said {
-        Some(LogWorkReply::NothingRecorded { why }) => Err(InferenceLogError::NothingRecorded(why)),
-        Some(LogWorkReply::Failed { why, is_mistake: true }) => Err(InferenceLogError::Mistake(why)),
-        Some(LogWorkReply::Failed { why, is_mistake: false }) => Err(InferenceLogError::Failed(why)),
+        Some(LogWorkReply::NothingRecorded { why: reason }) => {
+            Err(InferenceLogError::NothingRecorded(reason))
+        }
+        Some(LogWorkReply::Failed { why: reason, is_mistake: true }) => {
+            Err(InferenceLogError::Mistake(reason))
+        }
+        Some(LogWorkReply::Failed { why: reason, is_mistake: false }) => {
+            Err(InferenceLogError::Failed(reason))
+        }
         Some(LogWorkReply::Working) | None => {
             Err(InferenceLogError::Failed("the process ended without a word".to_owned()))
         }

@@ -102,7 +102,7 @@ impl PeerRecord for PeerRecordService {
                 record.custody.lock().remove(&leaving);
                 Err(Status::resource_exhausted(full.to_string()))
             }
-            Err(CopyError::Failed(why)) => Err(Status::unavailable(why)),
+            Err(CopyError::Failed(reason)) => Err(Status::unavailable(reason)),
         }
     }
 

@@ -55,8 +55,8 @@ impl From<Status> for CopyError {
 }
 
 impl From<String> for CopyError {
-    fn from(why: String) -> Self {
-        Self::Failed(why)
+    fn from(reason: String) -> Self {
+        Self::Failed(reason)
     }
 }
 

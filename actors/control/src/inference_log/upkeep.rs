@@ -41,8 +41,8 @@ pub(super) struct Upkeep {
 impl Upkeep {
     /// Empty unless it fails again and again.
     pub(super) fn problem(&self) -> String {
-        let (count, why) = &*self.failures.lock();
-        if *count >= FAILURES_SHOWN { why.clone() } else { String::new() }
+        let (count, reason) = &*self.failures.lock();
+        if *count >= FAILURES_SHOWN { reason.clone() } else { String::new() }
     }
 
     /// Ends any process that uses copies. No other begins while the caller holds `copying`.

@@ -119,22 +119,22 @@ impl Attempt {
 
     fn failure(&self, error: &WorkError) -> DetailUpdate {
         // Errors of databases and buckets have several lines, but are shown in tables.
-        let mut why = error.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
-        why.truncate(why.floor_char_boundary(REASON_BYTES_MAX));
+        let mut reason = error.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
+        reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
         let is_permanent = matches!(error, WorkError::Permanent(_));
         let Assignment { job, run, kind, .. } = &*self.assignment;
         match kind {
             AssignmentKind::Consume(_) if self.started.elapsed() >= CONSUMER_STABLE_AFTER => {
-                self.update(&Partition { tries: 1, is_permanent, why, ..self.partition() })
+                self.update(&Partition { tries: 1, is_permanent, why: reason, ..self.partition() })
             }
             AssignmentKind::Score(_) | AssignmentKind::Consume(_) => {
                 let part = self.partition();
-                self.update(&Partition { tries: part.tries + 1, is_permanent, why, ..part })
+                self.update(&Partition { tries: part.tries + 1, is_permanent, why: reason, ..part })
             }
-            _ if is_permanent => end_run(job, run, RunStage::Failed, &why, Timestamp::now()),
+            _ if is_permanent => end_run(job, run, RunStage::Failed, &reason, Timestamp::now()),
             _ => {
                 let has_died = run.run.has_died || matches!(error, WorkError::Crashed(_));
-                self.update(&Run { tries: run.run.tries + 1, has_died, why, ..self.run() })
+                self.update(&Run { tries: run.run.tries + 1, has_died, why: reason, ..self.run() })
             }
         }
     }

@@ -358,27 +358,27 @@ pub const READS_OWN_OUTPUT: &str =
 
 impl Job {
     fn check_stream(&self, to_topic: bool) -> Result<(), FieldError> {
-        let wrong = |field: &str, problem: &str| FieldError::new(format!("spec.{field}"), problem);
+        let invalid = |field: &str, problem: &str| FieldError::new(format!("spec.{field}"), problem);
         if self.from.all().len() > 1 || !self.is_stream() {
-            return Err(wrong(
+            return Err(invalid(
                 "from",
                 "must be one topic where the answers go to one, as in kafka://HOST:PORT/TOPIC",
             ));
         }
         if !to_topic {
-            return Err(wrong("to", "must be a topic too, as in kafka://HOST:PORT/TOPIC"));
+            return Err(invalid("to", "must be a topic too, as in kafka://HOST:PORT/TOPIC"));
         }
         let brokers = |address: &str| address.rsplit_once('/').map(|(brokers, _)| brokers.to_owned());
         if self.delivery == Delivery::ExactlyOnce
             && self.from.all().first().and_then(|from| brokers(from)) != brokers(&self.to)
         {
-            let why = "must name the brokers of `from`, or answers cannot come exactly once; see delivery: atLeastOnce";
-            return Err(wrong("to", why));
+            let reason = "must name the brokers of `from`, or answers cannot come exactly once; see delivery: atLeastOnce";
+            return Err(invalid("to", reason));
         }
         if let Some(start) = self.start.as_deref().filter(|start| !STARTS.contains(start)) {
             let time = start.parse::<jiff::Timestamp>().map(drop);
             time.map_err(|_| {
-                wrong("start", "must be earliest, latest, committed or a time such as 2026-12-21T08:00:00Z")
+                invalid("start", "must be earliest, latest, committed or a time such as 2026-12-21T08:00:00Z")
             })?;
         }
         // Topic names may contain the time of the run.
@@ -386,17 +386,17 @@ impl Job {
         let to = cron::expand_placeholders(&self.to, &at);
         for from in self.from.all() {
             check_source(&cron::expand_placeholders(&from, &at))
-                .map_err(|problem| wrong("from", &problem))?;
+                .map_err(|problem| invalid("from", &problem))?;
         }
-        check_target(&to).map_err(|problem| wrong("to", &problem))?;
+        check_target(&to).map_err(|problem| invalid("to", &problem))?;
         if let Some(given) = &self.dead_letters {
-            topic::check_dead_letters(given, &to).map_err(|problem| wrong("deadLetters", &problem))?;
+            topic::check_dead_letters(given, &to).map_err(|problem| invalid("deadLetters", &problem))?;
         }
         if self.from.all().iter().any(|from| reads_own_output(from, &self.to, self.dead_letters.as_deref())) {
-            return Err(wrong("from", READS_OWN_OUTPUT));
+            return Err(invalid("from", READS_OWN_OUTPUT));
         }
         if self.capture == Some(false) {
-            return Err(wrong(
+            return Err(invalid(
                 "capture",
                 "cannot be false for a topic: the model logs messages like all its requests",
             ));
@@ -413,7 +413,7 @@ impl Job {
             ("partitionBy", self.partition_by.is_some()),
         ];
         match of_files.iter().find(|(_, is_said)| *is_said) {
-            Some((field, _)) => Err(wrong(field, "says nothing of topics")),
+            Some((field, _)) => Err(invalid(field, "says nothing of topics")),
             None => Ok(()),
         }
     }
@@ -426,35 +426,35 @@ impl Kind for Job {
     const HAS_FINALIZER: bool = true;
 
     fn check(&self) -> Result<(), FieldError> {
-        let wrong = |field: &str, problem: String| FieldError::new(format!("spec.{field}"), problem);
+        let invalid = |field: &str, problem: String| FieldError::new(format!("spec.{field}"), problem);
         let model: Result<ModelName, _> = self.model.parse();
-        model.map_err(|error| wrong("model", error.to_string()))?;
+        model.map_err(|error| invalid("model", error.to_string()))?;
         if let Some(version) = &self.version {
             let version: Result<VersionRef, _> = version.parse();
-            version.map_err(|error| wrong("version", error.to_string()))?;
+            version.map_err(|error| invalid("version", error.to_string()))?;
         }
         let from = self.from.all();
         if from.is_empty() {
-            return Err(wrong("from", "names no file".to_owned()));
+            return Err(invalid("from", "names no file".to_owned()));
         }
         for (field, address) in from.iter().map(|address| ("from", address)).chain([("to", &self.to)]) {
-            locations::check(address).map_err(|problem| wrong(field, problem))?;
-            cron::check_placeholders(address).map_err(|problem| wrong(field, problem))?;
+            locations::check(address).map_err(|problem| invalid(field, problem))?;
+            cron::check_placeholders(address).map_err(|problem| invalid(field, problem))?;
         }
         for (field, sql) in self.sql_with_placeholders() {
-            cron::check_placeholders(sql).map_err(|problem| wrong(field, problem))?;
+            cron::check_placeholders(sql).map_err(|problem| invalid(field, problem))?;
         }
-        self.call_options().check().map_err(|(field, problem)| wrong(field, problem))?;
+        self.call_options().check().map_err(|(field, problem)| invalid(field, problem))?;
         let to_topic = self.to.starts_with(locations::TOPIC);
         if self.is_stream() || to_topic {
             return self.check_stream(to_topic);
         }
         let is_of_database = from.iter().any(|address| address.starts_with(locations::DATABASE));
         if is_of_database && from.len() > 1 {
-            return Err(wrong("from", "must be one table, with nothing beside it".to_owned()));
+            return Err(invalid("from", "must be one table, with nothing beside it".to_owned()));
         }
         if self.query.is_some() && !is_of_database {
-            return Err(wrong(
+            return Err(invalid(
                 "query",
                 "is for databases, as in from: db://NAME; files have `where`".to_owned(),
             ));
@@ -463,28 +463,28 @@ impl Kind for Job {
         let filled = |address: &String| self.fill(address, &run::Run::default());
         for (field, address) in from.iter().map(|address| ("from", address)).chain([("to", &self.to)]) {
             locations::check_filled(&filled(address), field == "to")
-                .map_err(|problem| wrong(field, problem.to_owned()))?;
+                .map_err(|problem| invalid(field, problem.to_owned()))?;
         }
         let is_table =
             self.format.is_none_or(|it| it == Format::Delta) && !self.to.starts_with(locations::DATABASE);
         if self.partition_by.as_ref().is_some_and(|columns| columns.is_empty() || !is_table) {
             let problem = "must name columns of a Delta table; for other outputs, end `to` with a partition such as dt={date}";
-            return Err(wrong("partitionBy", problem.to_owned()));
+            return Err(invalid("partitionBy", problem.to_owned()));
         }
-        self.csv.check().map_err(|(key, problem)| wrong(&format!("csv.{key}"), problem.to_owned()))?;
+        self.csv.check().map_err(|(key, problem)| invalid(&format!("csv.{key}"), problem.to_owned()))?;
         if self.only_new && (is_of_database || self.to.starts_with(locations::DATABASE)) {
-            return Err(wrong("onlyNew", "is for files, into folders and Delta tables".to_owned()));
+            return Err(invalid("onlyNew", "is for files, into folders and Delta tables".to_owned()));
         }
         if self.only_new && self.write == Some(Write::Replace) {
             let problem = "with write: replace would lose the answers to all files that were read before";
-            return Err(wrong("onlyNew", problem.to_owned()));
+            return Err(invalid("onlyNew", problem.to_owned()));
         }
         if !self.to.ends_with('/') && !self.to.starts_with(locations::DATABASE) {
             let problem = format!(
                 "is '{}' and must be a folder, which ends with /: several nodes write to it",
                 self.to
             );
-            return Err(wrong("to", problem));
+            return Err(invalid("to", problem));
         }
         let of_topics = [
             ("start", self.start.is_some()),
@@ -495,19 +495,19 @@ impl Kind for Job {
             ("values", self.values != Values::default()),
         ];
         if let Some((field, _)) = of_topics.iter().find(|(_, is_said)| *is_said) {
-            return Err(wrong(field, "is for topics, as in from: kafka://HOST:PORT/TOPIC".to_owned()));
+            return Err(invalid(field, "is for topics, as in from: kafka://HOST:PORT/TOPIC".to_owned()));
         }
         if let Some(zone) = &self.time_zone {
             let found = TimeZone::get(zone).map(drop);
             found.map_err(|_| {
-                wrong("timeZone", format!("is '{zone}' and must be a name such as Europe/Berlin"))
+                invalid("timeZone", format!("is '{zone}' and must be a name such as Europe/Berlin"))
             })?;
         }
         if let Some(schedule) = &self.schedule {
-            cron::check(schedule).map_err(|problem| wrong("schedule", problem))?;
+            cron::check(schedule).map_err(|problem| invalid("schedule", problem))?;
             if self.write.is_none() {
                 let problem = "has to be said of a job with a schedule: append, replace or fail";
-                return Err(wrong("write", problem.to_owned()));
+                return Err(invalid("write", problem.to_owned()));
             }
         }
         Ok(())

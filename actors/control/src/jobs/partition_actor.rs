@@ -93,10 +93,9 @@ impl PartitionState {
                 Ok(())
             }
             (Ok(_), _) => Err(WorkError::Permanent("the worker process scored no rows".to_owned())),
-            (Err(WorkError::Crashed(why)), batch) => self
-                .ranges
-                .crashed(batch)
-                .map_err(|when| WorkError::Transient(format!("the process that scores dies {when}: {why}"))),
+            (Err(WorkError::Crashed(reason)), batch) => self.ranges.crashed(batch).map_err(|when| {
+                WorkError::Transient(format!("the process that scores dies {when}: {reason}"))
+            }),
             (Err(error), _) => Err(error),
         }
     }

@@ -45,8 +45,8 @@ impl EncodedPlan {
     ) -> Result<(PlanRef, Vec<DetailUpdate>), WorkError> {
         let chunks: Vec<&str> = self.0.as_bytes().chunks(CHUNK_BYTES).flat_map(str::from_utf8).collect();
         if chunks.len() > CHUNKS_MAX {
-            let why = "there are too many files for one run; choose fewer with a pattern, or with onlyNew";
-            return Err(WorkError::Permanent(why.to_owned()));
+            let reason = "there are too many files for one run; choose fewer with a pattern, or with onlyNew";
+            return Err(WorkError::Permanent(reason.to_owned()));
         }
         let stored = PlanRef { fencing_token: run.index.get(), chunks: chunks.len() as u32 };
         let detail = |(number, plan)| {

@@ -130,8 +130,8 @@ impl JobRunner {
                 fetched.await.map_err(|error| WorkError::Transient(error.to_string()))?
             }
             (_, None) => {
-                let why = format!("version {} of model '{}' was deleted", run.run.version, job.model);
-                return Err(WorkError::Permanent(why));
+                let reason = format!("version {} of model '{}' was deleted", run.run.version, job.model);
+                return Err(WorkError::Permanent(reason));
             }
         };
         let settings = version.as_ref().map(|version| version.settings).unwrap_or_default();
@@ -216,7 +216,7 @@ impl JobHost for JobRunner {
             let secret_file = self.config.secret_file.as_deref();
             let model = assignment.spec.as_ref().map(|job| job.model.as_str());
             let exit = worker_process::run("work", model, &request, secret_file, SILENT_MAX, on_line).await;
-            let why = match (result, exit) {
+            let reason = match (result, exit) {
                 (Some(result), _) => {
                     if let (Ok(_), Some(log)) = (&result, log) {
                         let kept = tokio::task::spawn_blocking(|| log.keep()).await;
@@ -232,8 +232,8 @@ impl JobHost for JobRunner {
             };
             let job = &assignment.job.key.name;
             let work = assignment.id().detail;
-            tracing::warn!(%job, model, work, why, "a process died over a job's work");
-            Err(WorkError::Crashed(why))
+            tracing::warn!(%job, model, work, why = reason, "a process died over a job's work");
+            Err(WorkError::Crashed(reason))
         })
     }
 

@@ -124,8 +124,8 @@ pub(super) fn next_steps(
             }
             match termination(parsed, run, now) {
                 Some(Termination::End(update)) => updates.push(update),
-                Some(Termination::Replace(why)) if std::mem::take(&mut may_create) => {
-                    updates.extend(successor::replace(parsed, run, why, now.wall));
+                Some(Termination::Replace(reason)) if std::mem::take(&mut may_create) => {
+                    updates.extend(successor::replace(parsed, run, reason, now.wall));
                 }
                 Some(Termination::Replace(_)) => {}
                 // Runs of a job go one after the other, so that each finds what the one before it has
@@ -215,9 +215,10 @@ fn scheduled_runs(parsed: &ParsedJob, now: SchedulerTime) -> Vec<DetailUpdate> {
     match job.if_running {
         IfRunning::Skip if !going.is_empty() => return updates,
         IfRunning::Cancel => {
-            let why = "the next run was due";
-            updates
-                .extend(going.iter().map(|run| end_run(resource, run, RunStage::Cancelled, why, now.wall)));
+            let reason = "the next run was due";
+            updates.extend(
+                going.iter().map(|run| end_run(resource, run, RunStage::Cancelled, reason, now.wall)),
+            );
         }
         // A waiting run will find all files, unless each run reads the files of its own time.
         _ if going.len() >= if job.names_its_time() { RUNS_OF_TIMES_MAX } else { RUNS_WAITING_MAX } => {
@@ -256,19 +257,19 @@ pub fn new_run(job: &Resource, id: &str, at: Timestamp) -> DetailUpdate {
 }
 
 /// Cancels a run because a person asked for it.
-pub fn cancel_run(job: &Resource, stored: &StoredRun, why: &str) -> DetailUpdate {
+pub fn cancel_run(job: &Resource, stored: &StoredRun, reason: &str) -> DetailUpdate {
     if stored.run.state.is_over() {
-        let run = Run { state: RunStage::Cancelled, why: why.to_owned(), ..stored.run.clone() };
+        let run = Run { state: RunStage::Cancelled, why: reason.to_owned(), ..stored.run.clone() };
         return set_detail(job, run_name(&stored.id), stored.index, &run);
     }
-    end_run(job, stored, RunStage::Cancelled, why, Timestamp::now())
+    end_run(job, stored, RunStage::Cancelled, reason, Timestamp::now())
 }
 
 pub(super) fn end_run(
     job: &Resource,
     stored: &StoredRun,
     state: RunStage,
-    why: &str,
+    reason: &str,
     at: Timestamp,
 ) -> DetailUpdate {
     let sum = |of: fn(&Partition) -> u64| stored.parts.values().map(|stored| of(&stored.part)).sum::<u64>();
@@ -283,7 +284,7 @@ pub(super) fn end_run(
             stored.parts.values().map(|it| &it.part.unknown_categories),
         ),
         node_seconds: stored.run.node_seconds + sum(|part| part.node_seconds),
-        why: why.to_owned(),
+        why: reason.to_owned(),
         ..stored.run.clone()
     };
     set_detail(job, run_name(&stored.id), stored.index, &run)
@@ -299,18 +300,19 @@ enum Termination {
 fn termination(parsed: &ParsedJob, stored: &StoredRun, now: SchedulerTime) -> Option<Termination> {
     let resource = &parsed.resource;
     let run = &stored.run;
-    let end =
-        |state: RunStage, why: &str| Some(Termination::End(end_run(resource, stored, state, why, now.wall)));
+    let end = |state: RunStage, reason: &str| {
+        Some(Termination::End(end_run(resource, stored, state, reason, now.wall)))
+    };
     let commits_its_plan = run.state == RunStage::Committing && run.has_target;
-    let why = cancellation(resource, run).filter(|why| *why != CHANGED || !commits_its_plan);
+    let reason = cancellation(resource, run).filter(|reason| *reason != CHANGED || !commits_its_plan);
     // A job that this binary cannot read can still be deleted.
-    if let Some(why) = why.or_else(|| run.is_stale.then_some(STALE))
+    if let Some(reason) = reason.or_else(|| run.is_stale.then_some(STALE))
         && (parsed.job.is_some() || resource.is_terminating)
     {
         return if parsed.job.as_ref().is_some_and(|job| successor::is_needed(parsed, job, stored)) {
-            Some(Termination::Replace(why))
+            Some(Termination::Replace(reason))
         } else {
-            end(RunStage::Cancelled, why)
+            end(RunStage::Cancelled, reason)
         };
     }
     let job = parsed.job.as_ref()?;
@@ -336,7 +338,7 @@ fn termination(parsed: &ParsedJob, stored: &StoredRun, now: SchedulerTime) -> Op
         );
     }
     match (&parsed.version, run.state) {
-        (Err(why), RunStage::Waiting) => end(RunStage::Failed, why),
+        (Err(reason), RunStage::Waiting) => end(RunStage::Failed, reason),
         _ => None,
     }
 }
@@ -362,18 +364,18 @@ fn stream_steps(parsed: &ParsedJob, workers: &[WorkerNode], now: SchedulerTime) 
         let begins = goes_on && !resource.is_terminating;
         return begins.then(|| new_run(resource, &next_id(runs, now.wall), now.wall)).into_iter().collect();
     };
-    let end = |state: RunStage, why: &str| vec![end_run(resource, stored, state, why, now.wall)];
-    if let Some(why) = cancellation(resource, &stored.run) {
-        return end(RunStage::Cancelled, why);
+    let end = |state: RunStage, reason: &str| vec![end_run(resource, stored, state, reason, now.wall)];
+    if let Some(reason) = cancellation(resource, &stored.run) {
+        return end(RunStage::Cancelled, reason);
     }
     if let Some(failed) = stored.parts.values().find(|stored| stored.part.is_permanent) {
         return end(RunStage::Failed, &failed.part.why);
     }
     if stored.run.state == RunStage::Waiting {
         let state = RunStage::Scoring;
-        let began = format_time(now.wall);
+        let started = format_time(now.wall);
         let revision = resource.revision.get();
-        let run = Run { state, began, revision, ..stored.run.clone() };
+        let run = Run { state, began: started, revision, ..stored.run.clone() };
         return vec![set_detail(resource, run_name(&stored.id), stored.index, &run)];
     }
     let mut updates = Vec::new();
@@ -488,14 +490,14 @@ fn assign(
                 (Ok((label, digest)), true) => (label.clone(), digest.clone()),
                 _ => (run.version.clone(), run.digest.clone()),
             };
-            let began = if run.began.is_empty() { format_time(now.wall) } else { run.began.clone() };
+            let started = if run.began.is_empty() { format_time(now.wall) } else { run.began.clone() };
             let nodes = u32::try_from(nodes).unwrap_or(u32::MAX);
             let revision = job.revision.get();
             let to = parsed.job.as_ref().map(|job| job.fill(&job.to, &run));
             let to = to.filter(|to| to.len() <= TO_BYTES_MAX).unwrap_or_default();
             let period = parsed.job.as_ref().map(|job| periods::period_of(job, &run)).unwrap_or_default();
             let state = RunStage::Planning;
-            let run = Run { state, on, version, digest, began, nodes, revision, to, period, ..run };
+            let run = Run { state, on, version, digest, began: started, nodes, revision, to, period, ..run };
             set_detail(job, run_name(&stored.id), stored.index, &run)
         }
         Work::Commit => {

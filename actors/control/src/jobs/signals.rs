@@ -67,8 +67,9 @@ fn retrying_jobs(cluster: &ClusterView<'_>) -> Vec<Reading> {
         let open = stored.parts.values().map(|it| &it.part).filter(|part| part.pieces.is_empty());
         let mut failures =
             [(stored.run.tries, &stored.run.why)].into_iter().chain(open.map(|it| (it.tries, &it.why)));
-        let (tries, why) = failures.find(|(tries, why)| *tries >= FAILURES_MIN && !why.is_empty())?;
-        Some(Reading::fact(subject(job), format!("its run is tried again after {tries} failures: {why}")))
+        let (tries, reason) =
+            failures.find(|(tries, reason)| *tries >= FAILURES_MIN && !reason.is_empty())?;
+        Some(Reading::fact(subject(job), format!("its run is tried again after {tries} failures: {reason}")))
     };
     all_of::<Job>(cluster.state).filter_map(retrying).collect()
 }
@@ -86,11 +87,11 @@ fn missing_dates(cluster: &ClusterView<'_>) -> Vec<Reading> {
         } else {
             format!("{} dates lack their", missing.len())
         };
-        let why = format!(
+        let reason = format!(
             "{count} output: {dates}; `starling describe job {}` shows what to run",
             resource.key.name
         );
-        Some(Reading { since, ..Reading::fact(subject(resource), why) })
+        Some(Reading { since, ..Reading::fact(subject(resource), reason) })
     };
     all_of::<Job>(cluster.state).filter_map(missing).collect()
 }
@@ -102,7 +103,7 @@ fn late_jobs(cluster: &ClusterView<'_>) -> Vec<Reading> {
         let run = active_run(&runs_of(resource))?.run.clone();
         let at: Timestamp = run.due_since().parse().ok()?;
         let stage = run.state.name();
-        let (since, why) = match job.finish_within {
+        let (since, reason) = match job.finish_within {
             Some(within) if cluster.now.duration_since(at).unsigned_abs() <= within.0 => return None,
             Some(within) => (at.checked_add(within.0).ok(), format!("; it may take {within}")),
             None => {
@@ -110,8 +111,8 @@ fn late_jobs(cluster: &ClusterView<'_>) -> Vec<Reading> {
                 (Some(next), ", and the next one is due".to_owned())
             }
         };
-        let why = format!("the run of {} is still {stage}{why}", run.at);
-        Some(Reading { since, ..Reading::fact(subject(resource), why) })
+        let reason = format!("the run of {} is still {stage}{reason}", run.at);
+        Some(Reading { since, ..Reading::fact(subject(resource), reason) })
     };
     all_of::<Job>(cluster.state).filter_map(late).collect()
 }
@@ -121,10 +122,10 @@ fn consumer_reports(cluster: &ClusterView<'_>) -> BTreeMap<u64, (u64, String)> {
     let mut streams: BTreeMap<u64, (u64, String)> = BTreeMap::new();
     for progress in progress(cluster.live_reports()) {
         let Ok(report) = serde_json::from_str::<StreamReport>(&progress.stream) else { continue };
-        let (lag, why) = streams.entry(progress.uid).or_default();
+        let (lag, reason) = streams.entry(progress.uid).or_default();
         *lag += report.lag;
-        if why.is_empty() {
-            *why = report.why;
+        if reason.is_empty() {
+            *reason = report.why;
         }
     }
     streams
@@ -145,12 +146,12 @@ fn stream_errors(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let reported = consumer_reports(cluster);
     let error = |job: &Arc<Resource>| {
         // The report of a running process replaces the reason that an earlier process has left in the log.
-        let why = match reported.get(&job.uid.get()) {
-            Some((_, why)) => why.clone(),
+        let reason = match reported.get(&job.uid.get()) {
+            Some((_, reason)) => reason.clone(),
             None if knows_all_nodes => blocker(job, &spec_of(job).filter(Job::is_stream)?, &workers)?,
             None => return None,
         };
-        (!why.is_empty()).then(|| Reading::fact(subject(job), why))
+        (!reason.is_empty()).then(|| Reading::fact(subject(job), reason))
     };
     all_of::<Job>(cluster.state).filter_map(error).collect()
 }

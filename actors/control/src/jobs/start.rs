@@ -58,12 +58,12 @@ pub fn decide(
     let wanted = wanted_run(job, request, now)?;
     let known = runs.iter().rfind(|known| request.run_id == Some(&known.run.run_id));
     let warning = request.time.and_then(|time| ignored_date(job).or_else(|| other_date(job, time, &wanted)));
-    let warning = warning.map(|why| format!("{key} {why}"));
+    let warning = warning.map(|reason| format!("{key} {reason}"));
     let start = |id: &str, updates| Ok(Start { id: id.to_owned(), updates, warning: warning.clone() });
     if wanted.is_dated && job.only_new && known.is_none_or(|known| known.run.has_failed()) {
-        let why =
+        let reason =
             "`for` cannot be used with `onlyNew`, which skips the files that any earlier run has scored";
-        return Err(StartError::Conflict(why.to_owned()));
+        return Err(StartError::Conflict(reason.to_owned()));
     }
     let mut run = wanted;
     if let Some(known) = known {
@@ -126,8 +126,8 @@ fn wanted_run(
     now: Timestamp,
 ) -> Result<Run, StartError> {
     if job.is_stream() {
-        let why = "the job is a stream, which has no dates or run ids; `starling job run NAME` starts one that has ended";
-        return Err(StartError::Conflict(why.to_owned()));
+        let reason = "the job is a stream, which has no dates or run ids; `starling job run NAME` starts one that has ended";
+        return Err(StartError::Conflict(reason.to_owned()));
     }
     if run_id.is_some_and(|id| !is_run_id(id)) {
         return Err(StartError::Invalid(format!(
@@ -135,8 +135,8 @@ fn wanted_run(
         )));
     }
     let at = time.map_or(Some(now), |time| cron::time_for(job, time)).ok_or_else(|| {
-        let why = "`for` must be a date such as 2026-12-26, or a time with its offset such as 2026-12-26T03:00:00Z, in the years 1970 to 9998";
-        StartError::Invalid(why.to_owned())
+        let reason = "`for` must be a date such as 2026-12-26, or a time with its offset such as 2026-12-26T03:00:00Z, in the years 1970 to 9998";
+        StartError::Invalid(reason.to_owned())
     })?;
     let is_dated = time.is_some();
     let run_id = run_id.unwrap_or_default().to_owned();
@@ -213,8 +213,9 @@ pub fn resume(job: &Resource, known: &StoredRun, level: FeatureLevel) -> Vec<Det
     let of_parts: u64 = known.parts.values().map(|part| part.part.node_seconds).sum();
     let node_seconds = known.run.node_seconds.saturating_sub(of_parts);
     let ended = String::new();
-    let why = String::new();
-    let run = Run { state, on: None, tries: 0, node_seconds, ended, why, warning, ..known.run.clone() };
+    let reason = String::new();
+    let run =
+        Run { state, on: None, tries: 0, node_seconds, ended, why: reason, warning, ..known.run.clone() };
     let mut updates = vec![set_detail(job, run_name(&known.id), known.index, &run)];
     for (number, part) in known.parts.iter().filter(|(_, part)| !part.part.is_done()) {
         let again = Partition { node_seconds: part.part.node_seconds, ..Partition::default() };

@@ -129,7 +129,9 @@ fn a_failed_run_is_tried_again_unless_its_rows_may_be_there_twice() {
     world.end(&b, RunStage::Scoring, RunStage::Cancelled);
     let again = world.start(DAY, "a");
     assert!(again > b);
-    assert!(matches!(world.decide(DAY, "b"), Err(StartError::Conflict(why)) if why.contains("committed")));
+    assert!(
+        matches!(world.decide(DAY, "b"), Err(StartError::Conflict(reason)) if reason.contains("committed"))
+    );
     world.end(&again, RunStage::Committing, RunStage::Done);
     assert_eq!(world.start(DAY, "a"), again);
 }

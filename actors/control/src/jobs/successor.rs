@@ -33,7 +33,7 @@ pub(super) fn is_needed(parsed: &ParsedJob, job: &Job, stored: &StoredRun) -> bo
 pub(super) fn replace(
     parsed: &ParsedJob,
     stored: &StoredRun,
-    why: &str,
+    reason: &str,
     now: Timestamp,
 ) -> [DetailUpdate; 2] {
     let id = next_id(&parsed.runs, now);
@@ -45,7 +45,7 @@ pub(super) fn replace(
             &parsed.resource,
             &replaced,
             RunStage::Cancelled,
-            &format!("{why}, so run {id} takes its place"),
+            &format!("{reason}, so run {id} takes its place"),
             now,
         ),
         set_detail(&parsed.resource, run_name(&id), LogIndex::default(), &successor),

@@ -288,8 +288,8 @@ fn what_fails_is_tried_again_later_and_later_and_then_given_up() {
             log.seconds += 1;
         }
         pauses.push(log.seconds - begun - 1);
-        let why = "the bucket says: slow down".to_owned();
-        let said = log.say("A", 0, |part| Partition { on: None, tries, why, ..part });
+        let reason = "the bucket says: slow down".to_owned();
+        let said = log.say("A", 0, |part| Partition { on: None, tries, why: reason, ..part });
         log.take(vec![said]);
     }
     assert_eq!(pauses, [0, 5, 20, 80, 320]);
@@ -339,9 +339,9 @@ fn a_stream_that_cannot_begin_says_why() {
     log.look();
     assert_eq!(log.blocker(), None);
     let id = runs_of(&log.job)[0].id.clone();
-    let why = "there is no model 'froud'";
-    for (tries, expected) in [(1, None), (2, Some(why))] {
-        let said = log.say(&id, 1, |part| Partition { on: None, tries, why: why.to_owned(), ..part });
+    let reason = "there is no model 'froud'";
+    for (tries, expected) in [(1, None), (2, Some(reason))] {
+        let said = log.say(&id, 1, |part| Partition { on: None, tries, why: reason.to_owned(), ..part });
         log.take(vec![said]);
         assert_eq!(log.blocker().as_deref(), expected);
         log.seconds += 5;

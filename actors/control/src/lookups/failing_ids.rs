@@ -22,23 +22,23 @@ pub(super) enum CallFailure {
 
 impl CallFailure {
     pub(super) fn into_text(self) -> String {
-        let (Self::Raised(why) | Self::Other(why)) = self;
-        why
+        let (Self::Raised(reason) | Self::Other(reason)) = self;
+        reason
     }
 }
 
 impl From<String> for CallFailure {
-    fn from(why: String) -> Self {
-        Self::Other(why)
+    fn from(reason: String) -> Self {
+        Self::Other(reason)
     }
 }
 
-/// Splits a call that has failed for the reason `why` in halves. An id is missing only if it fails alone twice, and the
+/// Splits a call that has failed for the reason `reason` in halves. An id is missing only if it fails alone twice, and the
 /// server answers another in between, so that no outage is taken for missing ids. `answered` has worked before.
 pub(super) async fn isolate<Call: Future<Output = Result<Vec<StoredRow>, CallFailure>>>(
     entities: &[Entity],
     mut answered: Option<Entity>,
-    why: String,
+    reason: String,
     call: impl Fn(Vec<Entity>) -> Call,
 ) -> Result<Vec<StoredRow>, String> {
     let mut calls_left = CALLS_MAX;
@@ -49,7 +49,7 @@ pub(super) async fn isolate<Call: Future<Output = Result<Vec<StoredRow>, CallFai
         call(vec![known.clone()]).await.map_err(CallFailure::into_text)?;
         calls_left -= 1;
     }
-    let mut rows = vec![StoredRow::Failed(Arc::from(why.as_str())); entities.len()];
+    let mut rows = vec![StoredRow::Failed(Arc::from(reason.as_str())); entities.len()];
     let mut failed = Vec::from_iter(std::iter::once(0..entities.len()));
     let mut suspects = Vec::new();
     // The calls for the suspects, and the one before them, are held back.
@@ -68,12 +68,12 @@ pub(super) async fn isolate<Call: Future<Output = Result<Vec<StoredRow>, CallFai
                         drop(rows.splice(half, found));
                     }
                     Err(CallFailure::Raised(_)) => failed.push(half),
-                    Err(CallFailure::Other(why)) => return Err(why),
+                    Err(CallFailure::Other(reason)) => return Err(reason),
                 }
             }
         }
     }
-    let Some(answered) = answered else { return Err(why) };
+    let Some(answered) = answered else { return Err(reason) };
     if !suspects.is_empty() {
         call(vec![answered]).await.map_err(CallFailure::into_text)?;
         suspects.truncate(calls_left - 1);
@@ -84,7 +84,7 @@ pub(super) async fn isolate<Call: Future<Output = Result<Vec<StoredRow>, CallFai
         match answer {
             Ok(found) => drop(rows.splice(at..=at, found)),
             Err(CallFailure::Raised(_)) => rows[at] = StoredRow::Missing(RAISES),
-            Err(CallFailure::Other(why)) => return Err(why),
+            Err(CallFailure::Other(reason)) => return Err(reason),
         }
     }
     Ok(rows)

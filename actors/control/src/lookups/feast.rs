@@ -113,10 +113,10 @@ impl FeastClient {
             |entities: Vec<Entity>| async move { self.call(query.core, &entities, query.fields).await };
         match self.call(query.core, &entities, query.fields).await {
             Ok(rows) => Ok(rows),
-            Err(CallFailure::Other(why)) => Err(why),
-            Err(CallFailure::Raised(why)) => {
+            Err(CallFailure::Other(reason)) => Err(reason),
+            Err(CallFailure::Raised(reason)) => {
                 let answered = self.answered.lock().clone();
-                failing_ids::isolate(&entities, answered, why, call).await
+                failing_ids::isolate(&entities, answered, reason, call).await
             }
         }
     }
@@ -209,9 +209,9 @@ impl FeastClient {
             Err(error) if error.rejection().is_some_and(|it| is_unfit_id(&it.message)) => Ok(None),
             // The address may be a secret.
             Err(error) => {
-                let why = self.logged(&describe(&error.kind));
+                let reason = self.logged(&describe(&error.kind));
                 let has_raised = error.status().is_some_and(|status| status.as_u16() == 500);
-                Err(if has_raised { CallFailure::Raised(why) } else { CallFailure::Other(why) })
+                Err(if has_raised { CallFailure::Raised(reason) } else { CallFailure::Other(reason) })
             }
         }
     }
@@ -342,7 +342,7 @@ async fn keep_checking(
         endpoints.send_replace(Some(endpoint.clone()));
         let problem = match &endpoint {
             Ok(endpoint) => Box::pin(endpoint.why_unreachable()).await,
-            Err(why) => Some(why.clone()),
+            Err(reason) => Some(reason.clone()),
         };
         problems.send_replace(problem);
         known = endpoint.ok();

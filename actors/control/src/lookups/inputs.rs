@@ -167,9 +167,10 @@ fn unusable_bindings(cluster: &ClusterView<'_>) -> Vec<Reading> {
         let inputs = spec_of::<Inputs>(resource)?;
         let exists = |name: &&str| all_of::<Lookup>(state).any(|lookup| lookup.key.name.as_str() == *name);
         let absent = inputs.lookups().into_iter().find(|name| !exists(name));
-        let why = absent.map(|name| format!("lookup '{name}' does not exist"));
-        let why = why.or_else(|| inputs.unfit_default(&RequestSchema::from_state(state, model, None)))?;
-        Some(Reading::fact(ObjectRef::resource(Inputs::NAME, model.name.as_str()), why))
+        let reason = absent.map(|name| format!("lookup '{name}' does not exist"));
+        let reason =
+            reason.or_else(|| inputs.unfit_default(&RequestSchema::from_state(state, model, None)))?;
+        Some(Reading::fact(ObjectRef::resource(Inputs::NAME, model.name.as_str()), reason))
     };
     all_of::<Inputs>(state).filter_map(reading).collect()
 }

@@ -104,7 +104,7 @@ impl RedisClient {
 
     pub(super) fn why_unreachable(&self) -> Option<String> {
         self.links.iter().find_map(|link| match &*link.borrow() {
-            Link::Down(why) => Some(why.clone()),
+            Link::Down(reason) => Some(reason.clone()),
             Link::Connecting | Link::Up(_) => None,
         })
     }
@@ -191,7 +191,7 @@ impl RedisClient {
         }
         match &*link.borrow() {
             Link::Up(connection) => Ok(connection.clone()),
-            Link::Down(why) => Err(why.clone()),
+            Link::Down(reason) => Err(reason.clone()),
             Link::Connecting => Err(CLOSED.to_owned()),
         }
     }

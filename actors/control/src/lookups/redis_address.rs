@@ -49,18 +49,18 @@ impl RedisAddress {
         let mut connect_timeout = None;
         let mut response_timeout = None;
         for (option, value) in url.query_pairs().filter(|(_, value)| !value.is_empty()) {
-            let wrong = |problem: &str| format!("the option `{option}` in its `url` {problem}");
+            let invalid = |problem: &str| format!("the option `{option}` in its `url` {problem}");
             let seconds = || {
                 let duration =
                     value.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
                 duration
                     .filter(|duration| !duration.is_zero())
-                    .ok_or_else(|| wrong("must be a number of seconds"))
+                    .ok_or_else(|| invalid("must be a number of seconds"))
             };
             let is_off =
                 ["0", "f", "false", "n", "no", "none", "optional"].contains(&value.to_lowercase().as_str());
             match &*option {
-                "db" => settings = settings.set_db(value.parse().map_err(|_| wrong("must be a number"))?),
+                "db" => settings = settings.set_db(value.parse().map_err(|_| invalid("must be a number"))?),
                 // Credentials before the host come first.
                 "username" | "user" if settings.username().is_none() => {
                     settings = settings.set_username(&*value)
@@ -80,11 +80,11 @@ impl RedisAddress {
                     };
                     if file.replace(PathBuf::from(&*value)).is_some_and(|other| other.as_os_str() != &*value)
                     {
-                        return Err(wrong("names another file than `tls`"));
+                        return Err(invalid("names another file than `tls`"));
                     }
                 }
                 "ssl_cert_reqs" | "ssl_check_hostname" if is_off => {
-                    return Err(wrong(
+                    return Err(invalid(
                         "cannot switch checks off; name the server's certificate or its authority in `tls.caFile`",
                     ));
                 }
@@ -103,7 +103,7 @@ impl RedisAddress {
                 "retry_on_timeout" if is_off => {}
                 // With a `?` that is not escaped, the name could be part of a password.
                 name if name.bytes().all(|letter| letter.is_ascii_lowercase() || letter == b'_') => {
-                    return Err(wrong("is not supported; remove it"));
+                    return Err(invalid("is not supported; remove it"));
                 }
                 _ => return Err("its `url` has an unknown option after a `?`".to_owned()),
             }

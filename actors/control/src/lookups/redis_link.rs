@@ -71,12 +71,12 @@ pub(super) struct Connector {
 pub(super) async fn stay_connected(connector: Arc<Connector>, link: watch::Sender<Link>) {
     let mut backoff = Backoff::new(RECONNECT_AFTER_MIN, RECONNECT_AFTER_MAX);
     loop {
-        let why = if connector.other_nodes.is_empty() {
+        let reason = if connector.other_nodes.is_empty() {
             Box::pin(follow_server(&connector, &link)).await
         } else {
             Box::pin(follow_cluster(&connector, &link)).await
         };
-        if matches!(link.send_replace(Link::Down(why)), Link::Up(_)) {
+        if matches!(link.send_replace(Link::Down(reason)), Link::Up(_)) {
             backoff.reset();
         }
         sleep(backoff.next_wait()).await;
@@ -89,7 +89,7 @@ async fn follow_server(connector: &Connector, link: &watch::Sender<Link>) -> Str
         let (mut connection, mut driver, address) = match timeout(PATIENCE, Box::pin(connector.open())).await
         {
             Ok(Ok(opened)) => opened,
-            Ok(Err(why)) => return why,
+            Ok(Err(reason)) => return reason,
             Err(_) => return too_slow(PATIENCE),
         };
         let is_cluster = tokio::select! {
@@ -108,8 +108,8 @@ async fn follow_server(connector: &Connector, link: &watch::Sender<Link>) -> Str
                 () = driver => Err(CLOSED.to_owned()),
                 ended = check_server(connector, connection, address.client_name, link) => ended,
             };
-            if let Err(why) = ended {
-                return why;
+            if let Err(reason) = ended {
+                return reason;
             }
             link.send_replace(Link::Connecting);
         }
@@ -123,7 +123,7 @@ async fn follow_server(connector: &Connector, link: &watch::Sender<Link>) -> Str
 async fn follow_cluster(connector: &Connector, link: &watch::Sender<Link>) -> String {
     let mut cluster = match connector.open_cluster().await {
         Ok(cluster) => cluster,
-        Err(why) => return connector.diagnose().await.map_or(why, |found| found.why),
+        Err(reason) => return connector.diagnose().await.map_or(reason, |found| found.why),
     };
     let mut failures = 0;
     let mut has_answered = false;
@@ -246,10 +246,10 @@ impl Connector {
     }
 
     async fn try_announced_node(&self) -> Option<Diagnosis> {
-        let other = |why| Some(Diagnosis { why, is_of_certificate: false });
+        let other = |reason| Some(Diagnosis { why: reason, is_of_certificate: false });
         let (mut connection, driver, address) = match self.open().await {
             Ok(opened) => opened,
-            Err(why) => return other(why),
+            Err(reason) => return other(reason),
         };
         let command = redis::cmd("CLUSTER").arg("SLOTS").clone();
         let slots = tokio::select! {
@@ -263,15 +263,15 @@ impl Connector {
             ));
         }
         let (host, port) = announced_node(&slots).filter(|(host, _)| !host.is_empty())?;
-        let why = self.stream(&address.at((host.clone(), port))).await.err()?;
-        let is_of_certificate = why.starts_with(TLS_FAILED) && why.contains("certificate");
+        let reason = self.stream(&address.at((host.clone(), port))).await.err()?;
+        let is_of_certificate = reason.starts_with(TLS_FAILED) && reason.contains("certificate");
         let cure = if is_of_certificate {
             "; its certificate must name that address, or set cluster-announce-hostname and `cluster-preferred-endpoint-type hostname` in Redis"
         } else {
             ""
         };
         Some(Diagnosis {
-            why: format!("the cluster announces a node at {host}:{port}: {why}{cure}"),
+            why: format!("the cluster announces a node at {host}:{port}: {reason}{cure}"),
             is_of_certificate,
         })
     }

@@ -39,7 +39,7 @@ async fn certificates(address: &RedisAddress) -> Result<Option<TlsCertificates>,
 pub(super) async fn open_cluster(
     address: &RedisAddress,
     others: &[(String, u16)],
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<ClusterConnection, String> {
     if address.client_name.is_some() {
         return Err(
@@ -51,8 +51,8 @@ pub(super) async fn open_cluster(
         .retries(RETRIES)
         .min_retry_wait(RETRY_WAIT_MILLIS.0)
         .max_retry_wait(RETRY_WAIT_MILLIS.1)
-        .connection_timeout(address.connect_timeout.unwrap_or(patience))
-        .response_timeout(address.response_timeout.unwrap_or(patience));
+        .connection_timeout(address.connect_timeout.unwrap_or(timeout))
+        .response_timeout(address.response_timeout.unwrap_or(timeout));
     if let Some(certificates) = certificates(address).await? {
         builder = builder.certs(certificates);
     }

@@ -89,11 +89,11 @@ fn failing(cluster: &ClusterView<'_>) -> Vec<Reading> {
         let failures = sum(reports, |one| one.failures);
         let all = sum(reports, |one| one.round_trips);
         let (node, report) = reports.iter().find(|(_, report)| report.failures > 0)?;
-        let why = format!(
+        let reason = format!(
             "{failures} of {all} round trips failed in the last minute; on node {node}: {}",
             report.last_failure
         );
-        (failures.saturating_mul(FAILING_ONE_IN) >= all).then(|| Reading::fact(about, why))
+        (failures.saturating_mul(FAILING_ONE_IN) >= all).then(|| Reading::fact(about, reason))
     })
 }
 

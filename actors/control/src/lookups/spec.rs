@@ -85,8 +85,8 @@ fn host_and_port(address: &str) -> Option<(String, u16)> {
 }
 
 fn check_addresses(path: &str, addresses: &[String]) -> Result<(), FieldError> {
-    let wrong = addresses.iter().position(|address| host_and_port(address).is_none());
-    wrong.map_or(Ok(()), |at| Err(FieldError::new(format!("{path}[{at}]"), "must be HOST:PORT")))
+    let invalid = addresses.iter().position(|address| host_and_port(address).is_none());
+    invalid.map_or(Ok(()), |at| Err(FieldError::new(format!("{path}[{at}]"), "must be HOST:PORT")))
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
@@ -143,13 +143,13 @@ impl RedisSpec {
                 return Err(FieldError::new("spec.redis.addresses", problem));
             }
         }
-        let wrong = |problem: &str| FieldError::new("spec.redis.key", problem);
+        let invalid = |problem: &str| FieldError::new("spec.redis.key", problem);
         let template = KeyTemplate::parse(&self.key).ok_or_else(|| {
-            wrong("must name a request field in braces, such as \"customer:{customer_id}\"")
+            invalid("must name a request field in braces, such as \"customer:{customer_id}\"")
         })?;
         let separates = |text: &String| !self.separator.is_empty() && text.contains(&self.separator);
         if !template.literals[1..template.fields.len()].iter().all(separates) {
-            return Err(wrong(
+            return Err(invalid(
                 "must have the `separator` between its fields; otherwise two ids could share a key",
             ));
         }

@@ -65,14 +65,14 @@ impl ReadFailure {
     pub(super) fn text(self, waited: Duration) -> Arc<str> {
         match self {
             Self::Late => too_slow(waited).into(),
-            Self::Failed(why) => why,
+            Self::Failed(reason) => reason,
         }
     }
 }
 
 impl From<String> for ReadFailure {
-    fn from(why: String) -> Self {
-        Self::Failed(bounded(why).into())
+    fn from(reason: String) -> Self {
+        Self::Failed(bounded(reason).into())
     }
 }
 
@@ -123,8 +123,8 @@ impl LookupStore {
             let fields = [&self.key_fields[..], &self.request_data].concat().join(", ");
             return Err(LookupReadError::InvalidId(format!("it needs one value for each of: {fields}")));
         }
-        if let Some(why) = self.refusal(id) {
-            return Err(LookupReadError::InvalidId(why.to_owned()));
+        if let Some(reason) = self.refusal(id) {
+            return Err(LookupReadError::InvalidId(reason.to_owned()));
         }
         let read = async {
             match &self.backend {
@@ -168,28 +168,28 @@ impl LookupStore {
     }
 
     async fn rows(&self, query: StoreQuery<'_>) -> Vec<StoredRow> {
-        let began = Instant::now();
+        let started = Instant::now();
         let cache = self.cache.as_ref().map(|cache| (cache, RowCache::fields_digest(query.fields)));
         let known = |id: &EntityId| {
-            if let Some(why) = self.refusal(id) {
+            if let Some(reason) = self.refusal(id) {
                 self.metrics.invalid.inc();
-                return Some(StoredRow::Missing(why));
+                return Some(StoredRow::Missing(reason));
             }
             let (cache, digest) = cache?;
-            let values = cache.get(&RowCache::key(digest, id), began)?;
+            let values = cache.get(&RowCache::key(digest, id), started)?;
             self.metrics.cached.inc();
             Some(StoredRow::Found(values))
         };
         let known: Vec<Option<StoredRow>> = query.ids.iter().map(known).collect();
         let open: Vec<&EntityId> =
             query.ids.iter().zip(&known).filter(|(_, row)| row.is_none()).map(|(id, _)| id).collect();
-        let fetched = if open.is_empty() { Vec::new() } else { self.round_trip(query, &open, began).await };
+        let fetched = if open.is_empty() { Vec::new() } else { self.round_trip(query, &open, started).await };
         for (id, row) in open.iter().zip(&fetched) {
             match row {
                 StoredRow::Found(values) => {
                     self.metrics.found.inc();
                     if let Some((cache, digest)) = cache {
-                        cache.insert(&RowCache::key(digest, id), values, began);
+                        cache.insert(&RowCache::key(digest, id), values, started);
                     }
                 }
                 StoredRow::Missing(_) => self.metrics.missing.inc(),
@@ -201,9 +201,9 @@ impl LookupStore {
         known.into_iter().map(|row| row.or_else(|| fetched.next()).unwrap_or_else(incomplete)).collect()
     }
 
-    async fn round_trip(&self, query: StoreQuery<'_>, ids: &[&EntityId], began: Instant) -> Vec<StoredRow> {
+    async fn round_trip(&self, query: StoreQuery<'_>, ids: &[&EntityId], started: Instant) -> Vec<StoredRow> {
         // The model gets at least half of the caller's time, or a slow store would make a version time out.
-        let half = query.deadline.map(|deadline| deadline.saturating_duration_since(began) / 2);
+        let half = query.deadline.map(|deadline| deadline.saturating_duration_since(started) / 2);
         let longest = if query.is_of_stream { DEADLINE_MAX } else { self.deadline };
         let wait = half.map_or(longest, |half| half.min(longest));
         let until = tokio::time::Instant::now() + wait;
@@ -218,7 +218,7 @@ impl LookupStore {
             }
         };
         let rows = read.await.unwrap_or_else(|failure| vec![Err(failure); ids.len()]);
-        self.metrics.duration.observe(began.elapsed().as_secs_f64());
+        self.metrics.duration.observe(started.elapsed().as_secs_f64());
         let first_failure = rows.iter().find_map(|row| row.as_ref().err());
         let counter = first_failure.and_then(|failure| match failure {
             ReadFailure::Failed(_) => Some(&self.metrics.errors),

@@ -90,8 +90,8 @@ fn a_timestamp_is_in_seconds_or_rfc_3339() {
     let minute = Some(UNIX_EPOCH + Duration::from_secs(60));
     assert_eq!(redis::timestamp(b"60.0"), minute);
     assert_eq!(redis::timestamp(b"1970-01-01T01:01:00+01:00"), minute);
-    for wrong in ["1766000000000", "-1", "NaN", "yesterday"] {
-        assert_eq!(redis::timestamp(wrong.as_bytes()), None, "{wrong}");
+    for invalid in ["1766000000000", "-1", "NaN", "yesterday"] {
+        assert_eq!(redis::timestamp(invalid.as_bytes()), None, "{invalid}");
     }
 }
 

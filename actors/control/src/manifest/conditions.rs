@@ -28,11 +28,11 @@ pub fn conditions(forms: Option<Vec<ConditionForm>>) -> Parsed<Vec<Condition>> {
 
 fn condition(form: ConditionForm) -> Parsed<Condition> {
     const SUCH_AS: &str = "such as { parameter: country, equals: DE }";
-    let wrong = |needs: &str| FieldError::new("", format!("needs one of {needs}, {SUCH_AS}"));
+    let invalid = |needs: &str| FieldError::new("", format!("needs one of {needs}, {SUCH_AS}"));
     let attribute = match (form.parameter, form.metadata) {
         (Some(Text(name)), None) => Attribute::Parameter(name),
         (None, Some(Text(name))) => Attribute::Metadata(name_of_metadata(&name)?),
-        _ => return Err(wrong("parameter and metadata")),
+        _ => return Err(invalid("parameter and metadata")),
     };
     let test = match (form.equals, form.r#in, form.matches) {
         (Some(Text(text)), None, None) => Test::Equals(text),
@@ -41,7 +41,7 @@ fn condition(form: ConditionForm) -> Parsed<Condition> {
             compile_pattern(&pattern).map_err(|error| FieldError::new("matches", error.to_string()))?;
             Test::Matches(pattern)
         }
-        _ => return Err(wrong("equals, in and matches")),
+        _ => return Err(invalid("equals, in and matches")),
     };
     Ok(Condition { attribute, test })
 }

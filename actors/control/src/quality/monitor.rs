@@ -230,8 +230,8 @@ fn failing(cluster: &ClusterView<'_>) -> Vec<Reading> {
         .collect();
     let reading = |quality: &Arc<Resource>| {
         let model = cluster.state.models.get(quality.key.name.as_str())?;
-        let why = format!("its quality cannot be measured: {}", failures.get(&model.id)?);
-        Some(Reading::fact(ObjectRef::model(model.name.as_str()), why))
+        let reason = format!("its quality cannot be measured: {}", failures.get(&model.id)?);
+        Some(Reading::fact(ObjectRef::model(model.name.as_str()), reason))
     };
     all_of::<Quality>(cluster.state).filter_map(reading).collect()
 }

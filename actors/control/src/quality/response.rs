@@ -178,7 +178,7 @@ fn metric(name: &str, measured: &Measured, alpha: Alpha) -> QualityMetric {
             let high = Some(interval.upper());
             QualityMetric { name, value: Some(estimate.value), low, high, unknown: String::new() }
         }
-        Err(why) => QualityMetric { name, unknown: why.clone(), ..QualityMetric::default() },
+        Err(reason) => QualityMetric { name, unknown: reason.clone(), ..QualityMetric::default() },
     }
 }
 

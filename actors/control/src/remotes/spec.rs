@@ -131,9 +131,9 @@ impl Kind for Remote {
     const SINCE: FeatureLevel = REMOTES_SINCE;
 
     fn check(&self) -> Result<(), FieldError> {
-        let wrong = |field: &str, problem: String| Err(FieldError::new(format!("spec.{field}"), problem));
+        let invalid = |field: &str, problem: String| Err(FieldError::new(format!("spec.{field}"), problem));
         if self.model.parse::<ModelName>().is_err() {
-            return wrong(
+            return invalid(
                 "model",
                 "must be the name of the model whose versions may call the service".to_owned(),
             );
@@ -143,10 +143,10 @@ impl Kind for Remote {
             && self.format.has_tensors()
             && let Some(Err(problem)) = url.parse().ok().map(|url| ModelAddress::new(&url))
         {
-            return wrong("url", problem);
+            return invalid("url", problem);
         }
         if self.format == Format::V2Grpc && self.health.is_some() {
-            return wrong(
+            return invalid(
                 "health",
                 "is not for gRPC, whose health is that of the model's metadata".to_owned(),
             );
@@ -154,27 +154,27 @@ impl Kind for Remote {
         if self.format == Format::Json && !self.has_side_effects() {
             let problem =
                 "cannot be false with `format: json`, which passes on only requests; use `row` or `rows`";
-            return wrong("sideEffects", problem.to_owned());
+            return invalid("sideEffects", problem.to_owned());
         }
         let is_path = |path: &String| {
             path.starts_with('/') && !path.contains(['?', '#', '\\']) && !path.starts_with("//")
         };
         if !self.health.iter().all(is_path) {
-            return wrong("health", "must be a path on the server of `url`, such as /healthz".to_owned());
+            return invalid("health", "must be a path on the server of `url`, such as /healthz".to_owned());
         }
         if self.headers.len() > HEADERS_MAX {
-            return wrong("headers", format!("must have at most {HEADERS_MAX} entries"));
+            return invalid("headers", format!("must have at most {HEADERS_MAX} entries"));
         }
         let is_free =
             |name: &str| name.parse::<HeaderName>().is_ok_and(|name| !OWN_HEADERS.contains(&name.as_str()));
         if let Some(name) = self.headers.keys().find(|name| !is_free(name)) {
-            return wrong(&format!("headers.{name}"), "is no header that can be set".to_owned());
+            return invalid(&format!("headers.{name}"), "is no header that can be set".to_owned());
         }
         if !(1..=CONCURRENCY_MAX as usize).contains(&self.concurrency()) {
-            return wrong("concurrency", format!("must be from 1 to {CONCURRENCY_MAX}"));
+            return invalid("concurrency", format!("must be from 1 to {CONCURRENCY_MAX}"));
         }
         if self.timeout().is_zero() || self.timeout() > TIMEOUT_MAX {
-            return wrong("timeout", format!("must be from 1ms to {}", ManifestDuration(TIMEOUT_MAX)));
+            return invalid("timeout", format!("must be from 1ms to {}", ManifestDuration(TIMEOUT_MAX)));
         }
         self.tls.as_ref().map_or(Ok(()), Tls::check)
     }
@@ -201,9 +201,9 @@ impl Monitored for Remote {
 fn failing(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let reading = |remote: &Arc<Resource>| {
         let name = remote.key.name.as_str();
-        let (node, why) =
+        let (node, reason) =
             cluster.live_reports().find_map(|node| Some((node.node_id, node.failing_remotes.get(name)?)))?;
-        Some(Reading::fact(ObjectRef::resource(Remote::NAME, name), format!("on node {node}: {why}")))
+        Some(Reading::fact(ObjectRef::resource(Remote::NAME, name), format!("on node {node}: {reason}")))
     };
     all_of::<Remote>(cluster.state).filter_map(reading).collect()
 }

@@ -50,14 +50,14 @@ struct JsonTensors {
 
 impl ModelAddress {
     pub(super) fn new(url: &Url) -> Result<Self, String> {
-        let wrong = "must end with /v2/models/NAME/versions/VERSION, or with /v2/models/NAME";
-        let (base, rest) = url.path().rsplit_once("/v2/models/").ok_or(wrong)?;
+        let invalid = "must end with /v2/models/NAME/versions/VERSION, or with /v2/models/NAME";
+        let (base, rest) = url.path().rsplit_once("/v2/models/").ok_or(invalid)?;
         let (name, version, path) = match Vec::from_iter(rest.trim_end_matches('/').split('/'))[..] {
             [name] | [name, "infer"] if !name.is_empty() => (name, "", name.to_owned()),
             [name, "versions", version] | [name, "versions", version, "infer"] => {
                 (name, version, format!("{name}/versions/{version}"))
             }
-            _ => return Err(wrong.to_owned()),
+            _ => return Err(invalid.to_owned()),
         };
         let decoded = |text| percent_encoding::percent_decode_str(text).decode_utf8_lossy().into_owned();
         let mut url_of_model = url.clone();

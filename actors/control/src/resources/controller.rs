@@ -38,13 +38,13 @@ pub async fn run<C: Controller>(consensus: Consensus, controller: Arc<C>) {
     loop {
         let leads = status.borrow_and_update().is_leader;
         let state = Arc::clone(&applied.borrow_and_update().state);
-        let began = Instant::now();
+        let started = Instant::now();
         if leads {
             round(&consensus, &*controller, &state).await;
         }
         // A round over ten thousand resources takes a while, so rounds should take a tenth of the time at
         // most. The pause has a limit, because a round may have been slow for another reason.
-        tokio::time::sleep((began.elapsed() * 10).clamp(PAUSE, PAUSE_MAX)).await;
+        tokio::time::sleep((started.elapsed() * 10).clamp(PAUSE, PAUSE_MAX)).await;
         let another = |applied: &AppliedState| !applied.state.resources.is_same(&state.resources);
         tokio::select! {
             changed = status.wait_for(|status| status.is_leader != leads) => if changed.is_err() { return },

@@ -69,10 +69,10 @@ impl Document {
             use_released_name(&mut document["spec"], field);
         }
         let text = document.to_string().into();
-        let wrong = |path: &str, error: &dyn std::fmt::Display| FieldError::new(path, error.to_string());
+        let invalid = |path: &str, error: &dyn std::fmt::Display| FieldError::new(path, error.to_string());
         let key = ResourceKey {
-            kind: kind.key().map_err(|error| wrong("kind", &error))?,
-            name: metadata.name.parse().map_err(|error| wrong("metadata.name", &error))?,
+            kind: kind.key().map_err(|error| invalid("kind", &error))?,
+            name: metadata.name.parse().map_err(|error| invalid("metadata.name", &error))?,
         };
         Ok(Self { key, text, needs, summary })
     }

@@ -45,17 +45,17 @@ impl Secret {
                 value.ok_or_else(|| SecretError::Variable(name.clone()))
             }
             Self::File(path) => {
-                let wrong = |reason: &dyn fmt::Display| SecretError::File {
+                let invalid = |reason: &dyn fmt::Display| SecretError::File {
                     path: path.display().to_string(),
                     reason: reason.to_string(),
                 };
-                let size = std::fs::metadata(path).map_err(|error| wrong(&error))?.len();
+                let size = std::fs::metadata(path).map_err(|error| invalid(&error))?.len();
                 if size > SECRET_BYTES_MAX {
-                    return Err(wrong(&format!("it is longer than {SECRET_BYTES_MAX} bytes")));
+                    return Err(invalid(&format!("it is longer than {SECRET_BYTES_MAX} bytes")));
                 }
-                let text = std::fs::read_to_string(path).map_err(|error| wrong(&error))?;
+                let text = std::fs::read_to_string(path).map_err(|error| invalid(&error))?;
                 let secret = text.trim_end_matches(['\r', '\n']);
-                if secret.is_empty() { Err(wrong(&"it is empty")) } else { Ok(secret.to_owned()) }
+                if secret.is_empty() { Err(invalid(&"it is empty")) } else { Ok(secret.to_owned()) }
             }
         }
     }

@@ -81,7 +81,7 @@ impl Controller for RetentionController {
         {
             return Vec::new();
         }
-        let began = Instant::now();
+        let started = Instant::now();
         let mut statuses = Vec::new();
         let mut known = (Arc::clone(state), Uses::from_state(state));
         for key in Vec::from_iter(all_of::<VersionRetention>(state).map(|resource| &resource.key)) {
@@ -94,7 +94,7 @@ impl Controller for RetentionController {
                 let Some(resource) = state.resources.get(key) else { break };
                 match next(&state, resource, &known.1, &view) {
                     Next::Delete(model, ordinal) => {
-                        if began.elapsed() < DELETING_MAX && self.delete(model, ordinal).await {
+                        if started.elapsed() < DELETING_MAX && self.delete(model, ordinal).await {
                             continue;
                         }
                     }

@@ -90,7 +90,7 @@ fn a_rollout_keeps_its_versions_and_can_still_be_undone() {
     let mut cluster = eight_versions();
     cluster.route("m", &[("v2", 1_000_000)]);
     cluster.start_rollout("trial", canary("m", "v2", "v4", 100_000));
-    let stay = Vec::from_iter(prune(&mut cluster).into_iter().map(|why| why[..2].to_owned()));
+    let stay = Vec::from_iter(prune(&mut cluster).into_iter().map(|reason| reason[..2].to_owned()));
     assert_eq!(stay, ["v2", "v4"]);
     let name = || "trial".parse().unwrap();
     // The first promotion begins the last stage, and the second ends it.

@@ -27,14 +27,14 @@ pub(crate) type AwaitingApproval<'a> = BTreeMap<&'a str, &'a WaitingRollout>;
 
 /// The entry for the leader's report; `None` if the rollout needs no person.
 pub(super) fn to_report(rollout: &Rollout, plan: &RolloutPlan) -> Option<WaitingRollout> {
-    let (why, has_winner, has_obstacle) = match plan.needs_person.clone()? {
-        ManualAction::Approval(why) => (why, false, false),
-        ManualAction::Winner(why) => (why, true, false),
-        ManualAction::Obstacle(why) => (why, false, true),
+    let (reason, has_winner, has_obstacle) = match plan.needs_person.clone()? {
+        ManualAction::Approval(reason) => (reason, false, false),
+        ManualAction::Winner(reason) => (reason, true, false),
+        ManualAction::Obstacle(reason) => (reason, false, true),
     };
     let name = rollout.name.to_string();
     let revision = rollout.revision.get();
-    Some(WaitingRollout { name, revision, why, has_winner, has_obstacle })
+    Some(WaitingRollout { name, revision, why: reason, has_winner, has_obstacle })
 }
 
 /// Reads the waiting rollouts from node reports, without those that have changed since they were reported.

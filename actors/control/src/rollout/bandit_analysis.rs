@@ -243,8 +243,8 @@ mod tests {
     #[test]
     fn a_falling_base_rate_does_not_make_the_worse_arm_win() {
         let winners = Vec::from_iter((0..200).filter_map(winner_after_a_sale));
-        let wrong = winners.iter().filter(|winner| **winner == STABLE).count();
-        println!("{} of 200 bandits stop, {wrong} of them wrongly", winners.len());
-        assert!(wrong <= 6 && winners.len() >= 40);
+        let invalid = winners.iter().filter(|winner| **winner == STABLE).count();
+        println!("{} of 200 bandits stop, {invalid} of them wrongly", winners.len());
+        assert!(invalid <= 6 && winners.len() >= 40);
     }
 }

@@ -90,11 +90,11 @@ impl Lookback {
         measures: &Measures,
         now: LogTime,
     ) -> Option<LastWindow> {
-        let began = stage_began(rollout);
-        if micros_between(began, now) <= window.as_micros() {
+        let started = stage_began(rollout);
+        if micros_between(started, now) <= window.as_micros() {
             return None;
         }
-        let marks = if self.of == Some(began) { self.marks.get(&window) } else { None };
+        let marks = if self.of == Some(started) { self.marks.get(&window) } else { None };
         let Some(mark) = marks.and_then(VecDeque::front) else {
             return Some(LastWindow { measures: Measures::default(), only: Some(Duration::ZERO) });
         };

@@ -173,7 +173,7 @@ impl RolloutMetrics {
         let measures = has_changed.then(|| Measures::new(rollout, model.id, traffic, state.cluster.log_time));
         shown.rewards_of = newest;
         let weights = weights_in_force(rollout);
-        let began = rollout.started_at.get();
+        let started = rollout.started_at.get();
         for version in rollout.versions() {
             let id = VersionId { model_id: model.id, ordinal: version };
             let arm = shown.arms.entry(version).or_insert_with(|| ShownArm {
@@ -183,7 +183,7 @@ impl RolloutMetrics {
                     rollout.name.to_string(),
                     rollout.arm_name(version).unwrap_or_default().to_owned(),
                 ],
-                counted: traffic.requests_at(id, 0..began),
+                counted: traffic.requests_at(id, 0..started),
             });
             self.count(arm, traffic.requests_at(id, 0..u64::MAX));
             let labels = arm.labels.each_ref().map(String::as_str);

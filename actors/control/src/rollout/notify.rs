@@ -190,13 +190,13 @@ mod tests {
     fn a_chat_is_told_in_a_sentence_that_calls_nobody() {
         let mut spec = canary(vec![]);
         spec.webhooks = vec!["http://one.example/hook".to_owned(), "contact:ops".to_owned()];
-        for (why, expected) in [
+        for (reason, expected) in [
             ("", "Rollout digits-v2 of model digits was aborted: aborted by a person"),
             ("<!channel> R&D", "Rollout digits-v2 of model digits was aborted: &lt;!channel&gt; R&amp;D"),
         ] {
             let mut world = World::start(spec.clone());
             let name = world.rollout().name.clone();
-            world.apply(RolloutCommand::Abort { name, why: why.to_owned() }).unwrap();
+            world.apply(RolloutCommand::Abort { name, why: reason.to_owned() }).unwrap();
             let told = told(&world);
             assert_eq!(told[0].1.details["text"], expected);
             assert_eq!(told[1].0, "contact:ops");

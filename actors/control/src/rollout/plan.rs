@@ -181,13 +181,13 @@ fn decide(
     declines_are_known: bool,
 ) -> Decided {
     let rollout = input.rollout;
-    if let RolloutPhase::Finished { ending, why, .. } = &rollout.phase {
-        return Decided::waiting(format!("nothing: {} ({why})", outcome_name(*ending)), Vec::new());
+    if let RolloutPhase::Finished { ending, why: reason, .. } = &rollout.phase {
+        return Decided::waiting(format!("nothing: {} ({reason})", outcome_name(*ending)), Vec::new());
     }
     let unservable = unservable(input);
     if !unservable.is_empty() {
-        let (versions, why): (BTreeSet<Ordinal>, Vec<String>) = unservable.into_iter().unzip();
-        return take_back(input, &versions, why.join("; "), Vec::new());
+        let (versions, reason): (BTreeSet<Ordinal>, Vec<String>) = unservable.into_iter().unzip();
+        return take_back(input, &versions, reason.join("; "), Vec::new());
     }
     if let Some(failed) = taken_back(input, gates, arms) {
         return failed;
@@ -201,7 +201,7 @@ fn decide(
             let resume = format!("`starling rollout resume {}`", rollout.name);
             Decided::waiting(format!("nothing: paused by {}", by.as_str()), vec![resume])
         }
-        RolloutPhase::Held { why } => {
+        RolloutPhase::Held { why: reason } => {
             let name = &rollout.name;
             // A gate that has decided would only hold the rollout again.
             let is_final = rollout.verdicts.iter().any(|(stage, verdict)| {
@@ -211,7 +211,7 @@ fn decide(
             let person = format!(
                 "a person: {resume}`starling rollout promote {name}` or `starling rollout abort {name}`"
             );
-            Decided::waiting(format!("nothing: held ({why})"), vec![person])
+            Decided::waiting(format!("nothing: held ({reason})"), vec![person])
         }
         _ => match &rollout.spec.strategy {
             Strategy::AbTest(_) | Strategy::Bandit(_) if !input.outages.is_empty() => {
@@ -241,18 +241,18 @@ fn unservable(input: &PlanInput<'_>) -> Vec<(Ordinal, String)> {
 fn take_back(
     input: &PlanInput<'_>,
     versions: &BTreeSet<Ordinal>,
-    why: String,
+    reason: String,
     evidence: Vec<Measure>,
 ) -> Decided {
     let rollout = input.rollout;
     let is_left = |arm: &Arm| arm.version != rollout.stable() && !versions.contains(&arm.version);
-    let step = input.step(why.clone(), evidence);
+    let step = input.step(reason.clone(), evidence);
     if input.feature_level < SECOND_FORM_SINCE || !rollout.arms_taking_part().any(is_left) {
-        let what = format!("{} gets everything back: {why}", input.label(rollout.stable()));
+        let what = format!("{} gets everything back: {reason}", input.label(rollout.stable()));
         return Decided::doing(RolloutCommand::RollBack { step }, what);
     }
     let labels: Vec<String> = versions.iter().map(|version| input.label(*version)).collect();
-    let what = format!("{} gets nothing any more, and the others go on: {why}", labels.join(" and "));
+    let what = format!("{} gets nothing any more, and the others go on: {reason}", labels.join(" and "));
     Decided::doing(RolloutCommand::Quarantine { step, arms: versions.iter().copied().collect() }, what)
 }
 
@@ -287,12 +287,12 @@ fn taken_back(input: &PlanInput<'_>, gates: &[GateResult], arms: &ArmsAnalysis) 
     let (says, evidence): (Vec<String>, Vec<Measure>) =
         failures.into_iter().map(|failure| (failure.says, failure.measure)).unzip();
     let rollout = input.rollout;
-    let why = says.join("; ");
+    let reason = says.join("; ");
     match (rollout.spec.on_failure, &rollout.phase) {
-        (OnFailure::Rollback, _) => Some(take_back(input, &versions, why, evidence)),
+        (OnFailure::Rollback, _) => Some(take_back(input, &versions, reason, evidence)),
         (OnFailure::Hold, RolloutPhase::Running) => {
-            let what = format!("a person is asked: {why}");
-            Some(Decided::doing(RolloutCommand::Hold { step: input.step(why, evidence) }, what))
+            let what = format!("a person is asked: {reason}");
+            Some(Decided::doing(RolloutCommand::Hold { step: input.step(reason, evidence) }, what))
         }
         // The rollout already stands still, and a person decides how it goes on.
         (OnFailure::Hold, _) => None,
@@ -304,7 +304,7 @@ impl PlanInput<'_> {
         label(self.model, version)
     }
 
-    fn step(&self, why: String, mut evidence: Vec<Measure>) -> StepHeader {
+    fn step(&self, reason: String, mut evidence: Vec<Measure>) -> StepHeader {
         evidence.truncate(EVIDENCE_MAX);
         if self.feature_level < SECOND_FORM_SINCE {
             evidence.iter_mut().for_each(|measure| {
@@ -315,7 +315,7 @@ impl PlanInput<'_> {
         StepHeader {
             name: self.rollout.name.clone(),
             expected_revision: self.rollout.revision,
-            why,
+            why: reason,
             evidence,
         }
     }

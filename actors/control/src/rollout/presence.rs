@@ -193,14 +193,14 @@ mod tests {
         for (case, says, live, expected) in cases {
             let live: BTreeSet<NodeId> = input.nodes.into_iter().take(live).collect();
             let view = input.view(says);
-            let began = Instant::now();
+            let started = Instant::now();
             let mut presence = MissingVersions::default();
             for millis in [0, 1_000, 2_999] {
-                let at = began + Duration::from_millis(millis);
+                let at = started + Duration::from_millis(millis);
                 presence.update(&input.state, &view, &live, at);
                 assert!(!input.is_gone(&presence, CANDIDATE, at), "{case}, after {millis} ms");
             }
-            let at = began + GONE_AFTER;
+            let at = started + GONE_AFTER;
             assert_eq!(input.is_gone(&presence, CANDIDATE, at), expected, "{case}");
             assert!(!input.is_gone(&presence, STABLE, at), "{case}");
         }
@@ -213,8 +213,8 @@ mod tests {
         let without = input.view([Some(&[STABLE]), Some(&[STABLE])]);
         let with = input.view([Some(&[STABLE]), Some(&[STABLE, CANDIDATE])]);
         let mut presence = MissingVersions::default();
-        let began = Instant::now();
-        let seconds = |seconds| began + Duration::from_secs(seconds);
+        let started = Instant::now();
+        let seconds = |seconds| started + Duration::from_secs(seconds);
         presence.update(&input.state, &without, &live, seconds(0));
         presence.update(&input.state, &with, &live, seconds(2));
         presence.update(&input.state, &without, &live, seconds(4));
@@ -232,11 +232,11 @@ mod tests {
         for (case, live, expected) in rows {
             let live: BTreeSet<NodeId> = input.nodes.into_iter().take(live).collect();
             let mut presence = MissingVersions::default();
-            let began = Instant::now();
-            presence.update(&input.state, &view, &live, began);
-            let before = began + expected - Duration::from_millis(1);
+            let started = Instant::now();
+            presence.update(&input.state, &view, &live, started);
+            let before = started + expected - Duration::from_millis(1);
             assert!(!input.is_gone(&presence, CANDIDATE, before), "{case}");
-            assert!(input.is_gone(&presence, CANDIDATE, began + expected), "{case}");
+            assert!(input.is_gone(&presence, CANDIDATE, started + expected), "{case}");
         }
     }
 
@@ -255,12 +255,12 @@ mod tests {
         };
         let failed = tries.with(input.nodes[0], failed, 0).unwrap();
         let mut presence = MissingVersions::default();
-        let began = Instant::now();
+        let started = Instant::now();
         for (second, view) in [(0, &tries), (1, &failed), (3, &failed)] {
-            presence.update(&input.state, view, &live, began + Duration::from_secs(second));
+            presence.update(&input.state, view, &live, started + Duration::from_secs(second));
         }
         let rollout = input.state.rollouts.get("digits-v2").unwrap();
-        let gone = presence.lost(rollout, model, began + GONE_AFTER);
+        let gone = presence.lost(rollout, model, started + GONE_AFTER);
         let expected = format!("node {}: no such operator", input.nodes[0]);
         assert_eq!(gone.get(&CANDIDATE), Some(&Some(expected)));
     }

@@ -105,14 +105,14 @@ impl RoundInput<'_> {
         let tried =
             Vec::from_iter(tried_versions(rollout).iter().filter_map(|ordinal| model.versions.get(ordinal)));
         let outage = |lookup: BoundLookup| {
-            let why = self.failing_lookups.get(&lookup.name)?;
+            let reason = self.failing_lookups.get(&lookup.name)?;
             let is_taken =
                 |input: &BoundInput| tried.iter().any(|version| version.signature.knows_input(&input.name));
             lookup
                 .inputs
                 .iter()
                 .any(is_taken)
-                .then(|| format!("the store of lookup {} to work again ({why})", lookup.name))
+                .then(|| format!("the store of lookup {} to work again ({reason})", lookup.name))
         };
         bindings::of_model(self.state, model.name.as_str()).into_iter().filter_map(outage).collect()
     }
@@ -247,7 +247,7 @@ mod tests {
         let everything = readiness(&world, &[STABLE, CANDIDATE], &[]);
         let without = readiness(&world, &[STABLE], &[]);
         let on_its_way = readiness(&world, &[STABLE], &[CANDIDATE]);
-        let began = Instant::now();
+        let started = Instant::now();
         let mut passed = Duration::ZERO;
         while !world.rollout().is_over() {
             passed += SECOND;
@@ -263,7 +263,7 @@ mod tests {
                 Trouble::OnlyLoading => loaded = &on_its_way,
             }
             let state = world.cluster.state.clone();
-            let at = began + passed;
+            let at = started + passed;
             presence.update(&state, loaded, &live, at);
             let view = RoundInput {
                 quality: &std::collections::BTreeMap::new(),
@@ -292,8 +292,9 @@ mod tests {
     #[test]
     fn only_a_stage_that_ran_while_counts_were_dropped_waits_for_them() {
         let mut world = canary();
-        let began = stage_epochs(&world.rollout()).0;
-        for (through_index, waits) in [(0, false), (began - 1, false), (began, true), (began + 9, true)] {
+        let started = stage_epochs(&world.rollout()).0;
+        for (through_index, waits) in [(0, false), (started - 1, false), (started, true), (started + 9, true)]
+        {
             world.traffic.drops = Drops { through_index, are_continuing: false };
             let view = RoundInput {
                 quality: &BTreeMap::new(),

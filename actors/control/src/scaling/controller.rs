@@ -137,7 +137,7 @@ mod tests {
     fn every_member_that_may_be_serving_must_be_healthy_and_report_its_load() {
         let mut cluster = TestState::default();
         let [leader, other] = [cluster.join(), cluster.join()];
-        for (why, is_healthy, is_live, is_voter, has_load, expected) in [
+        for (reason, is_healthy, is_live, is_voter, has_load, expected) in [
             ("healthy", true, true, true, true, (true, 2)),
             ("an old release, or just started", true, true, false, false, (false, 2)),
             ("unhealthy", false, true, false, true, (false, 1)),
@@ -152,7 +152,7 @@ mod tests {
             let voters: Vec<NodeId> = leader_and(is_voter).collect();
             let seen =
                 observation(&cluster.state, &voters, &health, &leader_and(is_live).collect(), &reports);
-            assert_eq!((seen.is_complete, seen.nodes), expected, "{why}");
+            assert_eq!((seen.is_complete, seen.nodes), expected, "{reason}");
         }
     }
 }

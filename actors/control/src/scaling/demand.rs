@@ -212,7 +212,7 @@ pub(super) mod tests {
     #[test]
     fn each_node_counts_with_the_larger_of_its_cpu_and_its_fullest_version() {
         let (state, id) = state_with(0);
-        for (why, nodes, (cpu, busy, answered, rejected), expected) in [
+        for (reason, nodes, (cpu, busy, answered, rejected), expected) in [
             ("idle", 3, (0.02, 0.0, 0, 0), 1),
             ("exactly on target", 3, (0.7, 0.2, 100, 0), 3),
             ("model time is a third of the work", 3, (0.9, 0.3, 100, 0), 4),
@@ -223,7 +223,7 @@ pub(super) mod tests {
             ("impossible deadlines on idle nodes", 9, (0.1, 0.001, 10, 1_000_000), 2),
         ] {
             let reports = vec![report(id, cpu, busy, answered, rejected); nodes];
-            assert_eq!(wanted(&state, &reports), expected, "{why}");
+            assert_eq!(wanted(&state, &reports), expected, "{reason}");
         }
     }
 

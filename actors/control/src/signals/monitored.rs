@@ -74,14 +74,15 @@ impl Reading {
     }
 
     /// A fact that is true of the subject.
-    pub fn fact(subject: ObjectRef, why: String) -> Self {
-        Self { why, ..Self::amount(subject, Some(1.0)) }
+    pub fn fact(subject: ObjectRef, reason: String) -> Self {
+        Self { why: reason, ..Self::amount(subject, Some(1.0)) }
     }
 
     /// The seconds until the subject expires, which are negative afterwards.
     pub fn time_left(subject: ObjectRef, seconds: Option<i64>) -> Self {
-        let why = seconds.filter(|left| *left <= 0).map(|left| format!("it expired {} ago", rounded(left)));
-        Self { why: why.unwrap_or_default(), ..Self::amount(subject, seconds.map(|left| left as f64)) }
+        let reason =
+            seconds.filter(|left| *left <= 0).map(|left| format!("it expired {} ago", rounded(left)));
+        Self { why: reason.unwrap_or_default(), ..Self::amount(subject, seconds.map(|left| left as f64)) }
     }
 
     /// Name of the subject, without its kind.
@@ -103,8 +104,8 @@ impl Reading {
         };
         match (self.value, signal.unit()) {
             (Some(value), unit) if signal == Signal::NonFiniteRatio => {
-                let why = if value > 0.0 { ": scores are NaN or infinite" } else { "" };
-                format!("{name} is {}, of {} predictions{gap}{why}", unit.show(value), self.requests)
+                let reason = if value > 0.0 { ": scores are NaN or infinite" } else { "" };
+                format!("{name} is {}, of {} predictions{gap}{reason}", unit.show(value), self.requests)
             }
             (_, Unit::Fact) => self.why.clone(),
             (Some(value), unit) if signal.is_drift() => {

@@ -24,11 +24,11 @@ pub(super) struct DownloadFile {
 impl DownloadFile {
     /// `expected_bytes` is 0 if the size is not known.
     pub(super) async fn create(path: &Path, expected_bytes: u64) -> Result<Self, SourceError> {
-        let wrong = |error: std::io::Error| not_written(path, &error);
+        let invalid = |error: std::io::Error| not_written(path, &error);
         let folder = path.parent().unwrap_or(path);
-        fs::create_dir_all(folder).await.map_err(wrong)?;
+        fs::create_dir_all(folder).await.map_err(invalid)?;
         require_room(folder, expected_bytes)?;
-        let file = BufWriter::with_capacity(BUFFER_BYTES, File::create(path).await.map_err(wrong)?);
+        let file = BufWriter::with_capacity(BUFFER_BYTES, File::create(path).await.map_err(invalid)?);
         Ok(Self { path: path.to_owned(), file, hasher: Sha256::new(), unchecked_bytes: 0 })
     }
 

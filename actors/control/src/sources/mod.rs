@@ -104,21 +104,25 @@ pub enum SourceError {
 
 impl ModelSource {
     pub fn parse(text: &str) -> Result<Self, SourceError> {
-        let wrong = |reason: String| SourceError::Setting(format!("'{}' {reason}", without_secrets(text)));
+        let invalid = |reason: String| SourceError::Setting(format!("'{}' {reason}", without_secrets(text)));
         let (scheme, rest) = text.split_once(':').unwrap_or_default();
         match scheme.to_ascii_lowercase().as_str() {
-            "mlflow" => RegisteredModel::parse(rest).map(Self::Mlflow).map_err(wrong),
-            "models" => RegisteredModel::parse(rest.trim_start_matches('/')).map(Self::Mlflow).map_err(wrong),
-            "hf" => Repository::parse(rest).map(Self::HuggingFace).map_err(wrong),
-            "http" | "https" => WebFile::parse(text).map(Self::Web).map_err(wrong),
+            "mlflow" => RegisteredModel::parse(rest).map(Self::Mlflow).map_err(invalid),
+            "models" => {
+                RegisteredModel::parse(rest.trim_start_matches('/')).map(Self::Mlflow).map_err(invalid)
+            }
+            "hf" => Repository::parse(rest).map(Self::HuggingFace).map_err(invalid),
+            "http" | "https" => WebFile::parse(text).map(Self::Web).map_err(invalid),
             scheme if buckets::SCHEMES.contains(&scheme) && rest.starts_with("//") => {
                 if has_credentials(text) {
-                    Err(wrong("has credentials in it; those of buckets come from the environment".to_owned()))
+                    Err(invalid(
+                        "has credentials in it; those of buckets come from the environment".to_owned(),
+                    ))
                 } else {
                     Ok(Self::Bucket(format!("{scheme}:{}", rest.trim_end_matches('/'))))
                 }
             }
-            _ => Err(wrong(format!("is no source; {FORMS}"))),
+            _ => Err(invalid(format!("is no source; {FORMS}"))),
         }
     }
 

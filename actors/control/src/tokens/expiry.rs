@@ -27,12 +27,12 @@ fn expiring(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let reading = |(about, at): (ObjectRef, Timestamp)| {
         let left = at.as_second() - cluster.now.as_second();
         let time = rounded(left);
-        let why = match left {
+        let reason = match left {
             1.. => format!("it expires in {time}"),
             _ => format!("it expired {time} ago and is refused; `starling token create` makes another"),
         };
         let since = (at <= cluster.now).then_some(at);
-        (left.abs() <= WARNING_SECONDS).then(|| Reading { since, ..Reading::fact(about, why) })
+        (left.abs() <= WARNING_SECONDS).then(|| Reading { since, ..Reading::fact(about, reason) })
     };
     expiries(cluster.state).filter_map(reading).collect()
 }
@@ -86,7 +86,7 @@ mod tests {
         }
         let resources: Vec<Arc<Resource>> = all_of::<Token>(&cluster.state).cloned().collect();
         let ci = resources.iter().find(|token| token.key.name.as_str() == "ci").unwrap();
-        for (now, why, status) in [
+        for (now, reason, status) in [
             ("2026-12-21T07:00:00Z", None, None),
             (
                 "2026-12-22T07:00:00Z",
@@ -113,11 +113,11 @@ mod tests {
                 only_model: None,
             };
             let since = (now >= expiry(ci).unwrap()).then(|| "2026-12-24T08:00:00Z".parse().unwrap());
-            let fact = |why: &str| Reading {
+            let fact = |reason: &str| Reading {
                 since,
-                ..Reading::fact(ObjectRef::resource("token", "ci"), why.to_owned())
+                ..Reading::fact(ObjectRef::resource("token", "ci"), reason.to_owned())
             };
-            assert_eq!(expiring(&view), Vec::from_iter(why.map(fact)), "{now}");
+            assert_eq!(expiring(&view), Vec::from_iter(reason.map(fact)), "{now}");
             let shown = token_status(ci, now).map(|text| serde_json::from_str(&text).unwrap());
             assert_eq!(shown, status, "{now}");
             assert_eq!(time_left(&view).len(), 1, "a token that never expires has no time left");

@@ -126,7 +126,7 @@ impl Explaining {
             factors.and_then(|factors| serde_json::to_string(&factors).map_err(|error| error.to_string()));
         match factors {
             Ok(factors) => note(FACTORS, factors, response),
-            Err(why) => note(MISSING, why, response),
+            Err(reason) => note(MISSING, reason, response),
         }
     }
 

@@ -41,7 +41,9 @@ impl LeaseReports {
         let word = LeaseReport {
             at,
             routed_index: LogIndex::new(request.routed_index),
-            obstacles: obstacles.map(|Obstacle { model_id, why }| (*model_id, why.clone())).collect(),
+            obstacles: obstacles
+                .map(|Obstacle { model_id, why: reason }| (*model_id, reason.clone()))
+                .collect(),
         };
         let node_id = NodeId::new(request.node_id);
         let mut words = self.words.lock();

@@ -110,8 +110,8 @@ fn look(input: &FenceInput<'_>, due: Due<'_>, steps: &mut FenceSteps) {
         match input.stand(node, &due) {
             NodeStatus::Acknowledged => witnesses.acknowledged.push(node),
             NodeStatus::CutOff => witnesses.cut_off.push(node),
-            NodeStatus::Awaited { why, lease_ends } => {
-                waits_for.push(PendingNode { node, why });
+            NodeStatus::Awaited { why: reason, lease_ends } => {
+                waits_for.push(PendingNode { node, why: reason });
                 lease_ends.into_iter().for_each(&mut again_at);
             }
         }
@@ -152,14 +152,14 @@ impl FenceInput<'_> {
         if is_cut_off && surely_knows(node, due.fence) {
             return NodeStatus::CutOff;
         }
-        let why = match obstacle {
+        let reason = match obstacle {
             _ if is_cut_off => {
                 "it is cut off, and may not know of the fence yet: bring it back, or remove it".to_owned()
             }
-            Some(why) => why.clone(),
+            Some(reason) => reason.clone(),
             None => format!("it has not applied entry {} yet", due.index),
         };
-        NodeStatus::Awaited { why, lease_ends: (!is_cut_off).then_some(lease_ends) }
+        NodeStatus::Awaited { why: reason, lease_ends: (!is_cut_off).then_some(lease_ends) }
     }
 }
 

@@ -161,7 +161,9 @@ impl LeaseManager {
         let request = RenewLeaseRequest {
             node_id: self.parts.consensus.node_id().get(),
             routed_index,
-            obstacles: obstacles.map(|(id, why)| Obstacle { model_id: *id, why: why.clone() }).collect(),
+            obstacles: obstacles
+                .map(|(id, reason)| Obstacle { model_id: *id, why: reason.clone() })
+                .collect(),
         };
         let asked = tokio::time::timeout(ASK_TIMEOUT, self.ask(leader, request)).await;
         let read_index = asked.map_err(|_| format!("no answer within {ASK_TIMEOUT:?}"))??;

@@ -153,7 +153,7 @@ impl FeatureStores {
         permit: &mut AdmissionPermit,
         known: Option<FetchedRow<'_>>,
     ) -> Result<Fetched<'a>, InferError> {
-        let began = Instant::now();
+        let started = Instant::now();
         let is_of_stream = context.group.is_some();
         let mut filling = Filling {
             routed,
@@ -184,7 +184,7 @@ impl FeatureStores {
             }
         }))
         .await?;
-        Ok(Fetched { filling, tasks, rows, took: began.elapsed() })
+        Ok(Fetched { filling, tasks, rows, took: started.elapsed() })
     }
 }
 
@@ -195,7 +195,7 @@ impl Fetched<'_> {
         &self,
         request: &mut ModelInferRequest,
     ) -> (Result<Box<FilledRequest>, InferError>, Tally<'_>) {
-        let began = Instant::now();
+        let started = Instant::now();
         let mut filling = self.filling.clone();
         let mut tally = Tally::default();
         let added = self.tasks.iter().zip(&self.rows).try_for_each(|(task, rows)| {
@@ -210,12 +210,12 @@ impl Fetched<'_> {
             let candidate_error = match filling.candidate_error {
                 Some(error) if filling.stable_lacks_input => return Err(error),
                 // The caller sees the same status, and the rollout an error of the version.
-                Some(InferError::InvalidArgument(why)) => Some(InferError::RefusedByModel(why)),
+                Some(InferError::InvalidArgument(reason)) => Some(InferError::RefusedByModel(reason)),
                 other => other,
             };
             let in_outage = if filling.has_outage { filling.routed.rollout() } else { None };
             Ok(Box::new(FilledRequest {
-                took: self.took + began.elapsed(),
+                took: self.took + started.elapsed(),
                 candidate_error,
                 stand_in: in_outage
                     .map(|rollout| filling.routed.clone().sent_to(Arc::clone(&rollout.stable))),
@@ -261,8 +261,9 @@ impl<'a> Filling<'a> {
                     lookup.name
                 )))
             } else {
-                ids::from_request(request, &fields)
-                    .map_err(|why| InferError::InvalidArgument(format!("lookup '{}': {why}", lookup.name)))
+                ids::from_request(request, &fields).map_err(|reason| {
+                    InferError::InvalidArgument(format!("lookup '{}': {reason}", lookup.name))
+                })
             };
             match ids {
                 Ok(mut ids) => {

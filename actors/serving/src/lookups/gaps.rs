@@ -27,8 +27,8 @@ pub(super) fn push<'a>(
 ) -> Result<(), MissReason<'a>> {
     let StoredValue { text, updated } = match row {
         StoredRow::Found(values) => values.get(place).and_then(Option::as_ref).ok_or(MissReason::NoField)?,
-        StoredRow::Missing(why) => return Err(MissReason::NoRow(why)),
-        StoredRow::Failed(why) => return Err(MissReason::Failed(why)),
+        StoredRow::Missing(reason) => return Err(MissReason::NoRow(reason)),
+        StoredRow::Failed(reason) => return Err(MissReason::Failed(reason)),
     };
     let age = |updated: SystemTime| updated.elapsed().unwrap_or_default();
     if max_age.is_some_and(|max_age| updated.is_none_or(|updated| age(updated) > max_age)) {
@@ -48,12 +48,12 @@ pub(super) fn no_value(
 ) -> InferError {
     let input = &wanted.binding.name;
     let field = &lookup.fields[wanted.place];
-    let why = match gap {
-        MissReason::NoRow(why) => (*why).to_owned(),
+    let reason = match gap {
+        MissReason::NoRow(reason) => (*reason).to_owned(),
         MissReason::NoField => format!("the field '{field}' has no value"),
         MissReason::Stale => format!("the field '{field}' is older than `maxAge`, or has no timestamp"),
         MissReason::WrongType => format!("the field '{field}' cannot be read as {expected}"),
-        MissReason::Failed(why) => format!("the store failed ({why})"),
+        MissReason::Failed(reason) => format!("the store failed ({reason})"),
     };
     let row = row.map(|row| format!(", row {row}")).unwrap_or_default();
     let default = match wanted.binding.default {
@@ -63,7 +63,7 @@ pub(super) fn no_value(
         Some(_) => format!("the default of input '{input}' cannot be read as {expected}"),
         None => format!("input '{input}' has no default"),
     };
-    let text = format!("lookup '{}'{row}: {why}, and {default}", lookup.name);
+    let text = format!("lookup '{}'{row}: {reason}, and {default}", lookup.name);
     match gap {
         MissReason::Failed(_) => InferError::Unavailable(text),
         _ => InferError::InvalidArgument(text),

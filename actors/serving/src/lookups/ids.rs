@@ -64,20 +64,20 @@ fn values(request: &ModelInferRequest, field: &str, form: Form) -> Result<Vec<St
         return Err(format!("the request has the field '{field}' twice"));
     }
     let kinds = if form == Form::Json { "one value" } else { "one string or one whole number" };
-    let wrong = || format!("the field '{field}' must have {kinds} in each row");
+    let invalid = || format!("the field '{field}' must have {kinds} in each row");
     let tensor = message_tensors::input(request, place);
     let rows = match tensor.shape {
         [] => 1,
         [rows] | [rows, 1] => *rows,
-        _ => return Err(wrong()),
+        _ => return Err(invalid()),
     };
     if rows > ROWS_MAX as i64 {
         return Err(format!("the request has {rows} rows, and may have at most {ROWS_MAX}"));
     }
-    let (data_type, raw) = tensor.data_type().zip(tensor.raw.as_ref()).ok_or_else(wrong)?;
+    let (data_type, raw) = tensor.data_type().zip(tensor.raw.as_ref()).ok_or_else(invalid)?;
     let input = &request.inputs[place];
     let unpacked =
-        packing_of(input).map(|packing| packing.unpack_values(raw).ok_or_else(wrong)).transpose()?;
+        packing_of(input).map(|packing| packing.unpack_values(raw).ok_or_else(invalid)).transpose()?;
     let (data_type, raw, missing) = match &unpacked {
         Some(values) => (values.data_type, &values.raw[..], values.missing.iter().copied().collect()),
         // A missing key is a zero or an empty string, with its position.
@@ -98,7 +98,7 @@ fn values(request: &ModelInferRequest, field: &str, form: Form) -> Result<Vec<St
     };
     let gap = || if form == Form::Json { "null".to_owned() } else { String::new() };
     let value =
-        |(row, element)| if missing.contains(&row) { Ok(gap()) } else { write(element).ok_or_else(wrong) };
+        |(row, element)| if missing.contains(&row) { Ok(gap()) } else { write(element).ok_or_else(invalid) };
     elements.iter().enumerate().map(value).collect()
 }
 

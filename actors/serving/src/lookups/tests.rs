@@ -19,8 +19,8 @@ fn a_key_has_the_ids_in_place_of_its_fields() {
     let template = KeyTemplate::parse("shop:{shop}:{item}:v2").unwrap();
     assert_eq!(template.fields, ["shop", "item"]);
     assert_eq!(template.key(&["7".to_owned(), "{a}".to_owned()]), "shop:7:{a}:v2");
-    for wrong in ["customer", "customer:{}", "customer:{id", "customer:{id}}", "{{id}}"] {
-        assert_eq!(KeyTemplate::parse(wrong), None, "{wrong}");
+    for invalid in ["customer", "customer:{}", "customer:{id", "customer:{id}}", "{{id}}"] {
+        assert_eq!(KeyTemplate::parse(invalid), None, "{invalid}");
     }
 }
 

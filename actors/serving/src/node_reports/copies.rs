@@ -70,7 +70,7 @@ impl CountCopies {
             .lock()
             .as_ref()
             .filter(|(at, _)| at.elapsed() < 3 * CHECK_EVERY)
-            .map(|(_, why)| why.clone())
+            .map(|(_, reason)| reason.clone())
             .unwrap_or_default()
     }
 }
@@ -209,11 +209,11 @@ impl NodeReports {
         let parts = timeout(PART_TIMEOUT, client.fetch_counts(FetchCountsRequest {})).await.map_err(late)?;
         let mut parts = parts?.into_inner();
         let mut whole = SnapshotAssembler::default();
-        let began = Instant::now();
+        let started = Instant::now();
         while let Some(part) = timeout(PART_TIMEOUT, parts.message()).await.map_err(late)?? {
             whole.add(&part);
         }
-        let whole = whole.finish(began).ok_or_else(|| Status::data_loss("the copy is incomplete"))?;
+        let whole = whole.finish(started).ok_or_else(|| Status::data_loss("the copy is incomplete"))?;
         Ok(self.traffic.change(|holder, _| holder.install(term, whole))?)
     }
 
@@ -246,7 +246,7 @@ impl NodeReports {
             saved.await.unwrap_or_else(|panic| Err(panic.into())).err().map(|error| error.to_string());
         let before = std::mem::replace(
             &mut *self.copies.unsaved.lock(),
-            failure.clone().map(|why| (Instant::now(), why)),
+            failure.clone().map(|reason| (Instant::now(), reason)),
         );
         if let (Some(error), None) = (failure, before) {
             tracing::warn!(error, file = COUNTS_FILE, "the counts of the cluster cannot be saved");

@@ -62,8 +62,8 @@ mod tests {
     #[test]
     fn only_a_lasting_excess_and_quick_recent_reloads_are_reported() {
         let pressure = MemoryPressure::default();
-        let began = Instant::now();
-        let at = |seconds| began + Duration::from_secs(seconds);
+        let started = Instant::now();
+        let at = |seconds| started + Duration::from_secs(seconds);
         let reported = |seconds| {
             let mut machine = Machine::default();
             pressure.report(&mut machine, at(seconds));

@@ -136,8 +136,8 @@ impl ReadinessInput<'_> {
         let has_failed = matches!(version.version.phase, Phase::Failed(_) | Phase::Retired)
             || self.view.failure(version.id).is_some();
         let nobody_else_has_it = all_are_heard || known_for >= PEERS_ARE_HEARD_WITHIN;
-        let patience = if self.view.has_holders() { OTHERS_WAIT_FOR } else { self.load_timeout };
-        (has_failed && nobody_else_has_it) || known_for >= patience.min(self.load_timeout)
+        let timeout = if self.view.has_holders() { OTHERS_WAIT_FOR } else { self.load_timeout };
+        (has_failed && nobody_else_has_it) || known_for >= timeout.min(self.load_timeout)
     }
 }
 

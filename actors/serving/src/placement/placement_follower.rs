@@ -280,8 +280,8 @@ impl PlacementFollower {
 
     /// A node that planned before it knew the other nodes and the current placement would load every model.
     async fn wait_for_cluster(&self) {
-        let began = Instant::now();
-        while !self.knows_enough(began.elapsed()) {
+        let started = Instant::now();
+        while !self.knows_enough(started.elapsed()) {
             tokio::time::sleep(START_LOOK_AGAIN).await;
         }
     }

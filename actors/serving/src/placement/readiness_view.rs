@@ -343,9 +343,9 @@ impl ReadinessView {
 
     /// Returns a node that could not load the version, and the reason.
     pub fn failure(&self, version: VersionId) -> Option<(NodeId, &LoadFailure)> {
-        self.by_node
-            .iter()
-            .find_map(|(node_id, known)| known.readiness.failed.get(&version).map(|why| (*node_id, why)))
+        self.by_node.iter().find_map(|(node_id, known)| {
+            known.readiness.failed.get(&version).map(|reason| (*node_id, reason))
+        })
     }
 }
 

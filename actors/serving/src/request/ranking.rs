@@ -144,8 +144,8 @@ impl Candidates {
         let Some((rules, score)) = version.schema.ranking.as_ref().zip(version.rank_score.as_ref()) else {
             return Ok(None);
         };
-        let unranked = |why: String| {
-            InferError::Internal(format!("model '{}' cannot rank the items: {why}", response.model_name))
+        let unranked = |reason: String| {
+            InferError::Internal(format!("model '{}' cannot rank the items: {reason}", response.model_name))
         };
         let Score { output, column, .. } = score.as_ref().map_err(|error| unranked(error.to_string()))?;
         let signature = &version.version.signature;

@@ -46,7 +46,8 @@ impl InferenceInner {
         if facts.body.is_some_and(|body| body.is_partial && (reply.is_some() || !body.unread.is_empty())) {
             self.underived.count_request(model);
         }
-        let underived = reply.as_ref().map(|reply| reply.underived.as_str()).filter(|why| !why.is_empty());
+        let underived =
+            reply.as_ref().map(|reply| reply.underived.as_str()).filter(|reason| !reason.is_empty());
         if let Some(problem) = underived {
             self.underived.count_reply(model, problem);
             copies.take().into_iter().for_each(|copies| copies.count_as_incomparable(&routed.decision));

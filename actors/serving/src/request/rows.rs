@@ -138,9 +138,9 @@ impl<'a> Call<'a> {
         if !rows[0].routed.rollout().is_some_and(|rollout| rollout.compares_latency) {
             return;
         }
-        let began = Instant::now();
+        let started = Instant::now();
         let mut timed = 0;
-        while timed < rows.len().min(TIMED_ROWS_MAX) && (timed == 0 || began.elapsed() < TIMED_FOR_MAX) {
+        while timed < rows.len().min(TIMED_ROWS_MAX) && (timed == 0 || started.elapsed() < TIMED_FOR_MAX) {
             let Row { index, context, routed } = &rows[timed];
             self.answer_alone(*index, context, Some(routed), None).await;
             timed += 1;

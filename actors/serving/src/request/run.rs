@@ -37,9 +37,9 @@ pub(super) struct Attempt<'a> {
 }
 
 impl<'a> Attempt<'a> {
-    fn new(facts: RequestFacts<'a>, patience: Duration) -> Self {
+    fn new(facts: RequestFacts<'a>, timeout: Duration) -> Self {
         let Routed { version, decision, .. } = facts.counted();
-        Self { version, decision, principal: &facts.context.principal, run: facts.run, patience }
+        Self { version, decision, principal: &facts.context.principal, run: facts.run, patience: timeout }
     }
 }
 

@@ -66,17 +66,17 @@ impl Underived {
         });
     }
 
-    fn count(&self, model: &str, side: &'static str, why: impl FnOnce() -> String) {
+    fn count(&self, model: &str, side: &'static str, reason: impl FnOnce() -> String) {
         self.counts.with_label_values(&[side]).inc();
-        self.remember(model, side, why);
+        self.remember(model, side, reason);
     }
 
-    fn remember(&self, model: &str, side: &'static str, why: impl FnOnce() -> String) {
+    fn remember(&self, model: &str, side: &'static str, reason: impl FnOnce() -> String) {
         let mut recent = self.recent.lock();
         let key = (model.to_owned(), side);
         let now = Instant::now();
         if recent.len() < SHOWN_MAX || recent.contains_key(&key) {
-            recent.entry(key).or_insert_with(|| (why(), now)).1 = now;
+            recent.entry(key).or_insert_with(|| (reason(), now)).1 = now;
         }
     }
 
@@ -89,7 +89,7 @@ impl Underived {
         recent.retain(|_, (_, at)| at.elapsed() < SHOWN_FOR);
         recent
             .iter()
-            .map(|((model, _), (why, _))| UnloggedField { model: model.clone(), why: why.clone() })
+            .map(|((model, _), (reason, _))| UnloggedField { model: model.clone(), why: reason.clone() })
             .collect()
     }
 }

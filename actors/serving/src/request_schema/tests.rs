@@ -129,8 +129,8 @@ fn counts_outlast_a_change_of_the_schema_and_end_with_their_window() {
     let both =
         Arc::new(RequestSchema::new(&[(Role::Main, &old), (Role::Idle, &new)], DeclaredFields::default()));
     let recent = RecentFields::default();
-    let began = Instant::now();
-    let at = |seconds| began + Duration::from_secs(seconds);
+    let started = Instant::now();
+    let at = |seconds| started + Duration::from_secs(seconds);
     for (schema, names, is_directed, seconds) in [
         (&plain, &["age"][..], false, 0),
         (&both, &["age", "tenure", "tenure"], false, 30),

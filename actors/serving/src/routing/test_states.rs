@@ -198,8 +198,8 @@ impl TestState {
 
     pub(crate) fn abort_rollout(&mut self, name: &str) {
         let name = name.parse().unwrap();
-        let why = String::new();
-        self.apply(Command::Rollout(RolloutCommand::Abort { name, why }));
+        let reason = String::new();
+        self.apply(Command::Rollout(RolloutCommand::Abort { name, why: reason }));
     }
 
     /// Raises the feature level, which allows the commands introduced up to it.

@@ -142,12 +142,12 @@ impl LoadGate {
     }
 
     fn turn_window(&mut self, now: Instant, window: Duration) {
-        let began = *self.window_began.get_or_insert(now);
-        if now.saturating_duration_since(began) < window {
+        let started = *self.window_began.get_or_insert(now);
+        if now.saturating_duration_since(started) < window {
             return;
         }
         // No request has arrived since that window ended, for at least the length of another window.
-        let was_quiet = now.saturating_duration_since(began) >= window.saturating_mul(2);
+        let was_quiet = now.saturating_duration_since(started) >= window.saturating_mul(2);
         let goes_on = self.overloaded
             && !was_quiet
             && self.refused.saturating_mul(OVER_BELOW_ONE_IN) >= self.asked.max(1);

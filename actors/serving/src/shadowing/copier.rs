@@ -139,9 +139,9 @@ impl Copier {
     }
 
     async fn run_copy(&self, copy: PendingCopy) {
-        let began = Instant::now();
-        match self.ask(&copy, began + self.deadline).await {
-            CopyOutcome::Answered(answer) => self.compare(&copy, &answer, began.elapsed()),
+        let started = Instant::now();
+        match self.ask(&copy, started + self.deadline).await {
+            CopyOutcome::Answered(answer) => self.compare(&copy, &answer, started.elapsed()),
             CopyOutcome::Dropped(reason) => self.drop_copy(&copy, reason),
             CopyOutcome::Failed(error) if Fault::new(&error) == Fault::Declined => {
                 self.recorder.count(key_of(&copy), ShadowCell::declined);
@@ -216,8 +216,8 @@ impl Copier {
             run,
         };
         let answer = self.forwarder.send_copy(forwarded, &candidates);
-        let patience = self.deadline + self.forwarder.timeout(version);
-        tokio::time::timeout(patience, answer).await.map_err(|_| DropReason::TooLate)
+        let timeout = self.deadline + self.forwarder.timeout(version);
+        tokio::time::timeout(timeout, answer).await.map_err(|_| DropReason::TooLate)
     }
 
     fn compare(&self, copy: &PendingCopy, answer: &ModelInferResponse, latency: Duration) {

@@ -406,7 +406,7 @@ mod tests {
     fn a_drop_marks_the_stages_and_windows_that_lack_counts() {
         let mut traffic = ClusterTraffic::default();
         let mut node = LastDrop::default();
-        let began = Instant::now();
+        let started = Instant::now();
         for (second, of_ledgers, of_tests, through_index, are_continuing, is_missing) in [
             (1, 0, 0, 0, false, false),
             (2, 0, 5, 0, true, false),
@@ -416,7 +416,7 @@ mod tests {
             (90, 1, 5, 21, false, false),
         ] {
             let now = Duration::from_secs(second);
-            let dropped = node.observe(DropCounts { of_ledgers, of_tests }, second, began + now);
+            let dropped = node.observe(DropCounts { of_ledgers, of_tests }, second, started + now);
             if let Some(update) =
                 traffic.update_for(&NodeReport { dropped, ..report(1, 1, second, 0) }, now).unwrap()
             {

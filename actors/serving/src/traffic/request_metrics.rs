@@ -281,9 +281,9 @@ mod tests {
         for label in ["v1", "v2", "v3"] {
             metrics.answered(version(label), Duration::from_micros(400));
         }
-        let began = Instant::now();
+        let started = Instant::now();
         let left_after = |tenths: u32| {
-            metrics.retain(&table, began + shortened(KEPT_FOR) * tenths / 10);
+            metrics.retain(&table, started + shortened(KEPT_FOR) * tenths / 10);
             let text = shown(&registry);
             ["v1", "v2", "v3"].map(|label| text.contains(&format!("version=\"{label}\"")))
         };

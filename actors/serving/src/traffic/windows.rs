@@ -225,14 +225,14 @@ mod tests {
     /// Simulates one request a second and an error each minute.
     fn after(seconds: u64) -> (Windows, Instant) {
         let mut windows = Windows::default();
-        let began = Instant::now();
+        let started = Instant::now();
         for second in (0..=seconds).step_by(2) {
             windows.mark(
-                began + SECOND * u32::try_from(second).unwrap(),
+                started + SECOND * u32::try_from(second).unwrap(),
                 so_far(1_000 + second, 100 + second / 60),
             );
         }
-        (windows, began + SECOND * u32::try_from(seconds).unwrap())
+        (windows, started + SECOND * u32::try_from(seconds).unwrap())
     }
 
     #[test]

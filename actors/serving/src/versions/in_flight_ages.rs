@@ -26,9 +26,9 @@ pub(crate) struct AgeBucket(usize);
 
 impl InFlightAges {
     /// Ages up to sixty times the length of a stretch can be told apart.
-    pub(crate) fn new(began: Instant, stretch: Duration) -> Self {
+    pub(crate) fn new(started: Instant, stretch: Duration) -> Self {
         Self {
-            began,
+            began: started,
             stretch: stretch.max(Duration::from_millis(1)),
             counts: std::array::from_fn(|_| AtomicU32::new(0)),
             last_success: AtomicU64::new(0),
@@ -86,35 +86,35 @@ mod tests {
 
     #[test]
     fn the_oldest_in_flight_is_found_to_the_length_of_a_stretch() {
-        let began = Instant::now();
-        let ages = InFlightAges::new(began, SECOND);
-        assert_eq!(ages.oldest(began + 100 * SECOND), None);
-        let old = ages.enter(began + 100 * SECOND);
-        let young = ages.enter(began + 110 * SECOND);
-        assert_eq!(ages.oldest(began + 111 * SECOND), Some(10 * SECOND));
+        let started = Instant::now();
+        let ages = InFlightAges::new(started, SECOND);
+        assert_eq!(ages.oldest(started + 100 * SECOND), None);
+        let old = ages.enter(started + 100 * SECOND);
+        let young = ages.enter(started + 110 * SECOND);
+        assert_eq!(ages.oldest(started + 111 * SECOND), Some(10 * SECOND));
         ages.leave(old);
-        assert_eq!(ages.oldest(began + 111 * SECOND), Some(Duration::ZERO));
+        assert_eq!(ages.oldest(started + 111 * SECOND), Some(Duration::ZERO));
         ages.leave(young);
-        assert_eq!(ages.oldest(began + 111 * SECOND), None);
+        assert_eq!(ages.oldest(started + 111 * SECOND), None);
     }
 
     #[test]
     fn nobody_is_too_young_to_be_seen_or_older_than_the_beginning() {
-        let began = Instant::now();
-        let ages = InFlightAges::new(began, SECOND);
-        ages.enter(began);
-        assert_eq!(ages.oldest(began), Some(Duration::ZERO));
-        assert_eq!(ages.oldest(began + 40 * SECOND), Some(39 * SECOND));
+        let started = Instant::now();
+        let ages = InFlightAges::new(started, SECOND);
+        ages.enter(started);
+        assert_eq!(ages.oldest(started), Some(Duration::ZERO));
+        assert_eq!(ages.oldest(started + 40 * SECOND), Some(39 * SECOND));
     }
 
     #[test]
     fn the_latest_success_is_remembered() {
-        let began = Instant::now();
-        let ages = InFlightAges::new(began, SECOND);
+        let started = Instant::now();
+        let ages = InFlightAges::new(started, SECOND);
         assert_eq!(ages.last_success(), None);
-        ages.succeed(began);
-        assert_eq!(ages.last_success(), Some(began));
-        ages.succeed(began + SECOND);
-        assert_eq!(ages.last_success(), Some(began + SECOND));
+        ages.succeed(started);
+        assert_eq!(ages.last_success(), Some(started));
+        ages.succeed(started + SECOND);
+        assert_eq!(ages.last_success(), Some(started + SECOND));
     }
 }

@@ -74,10 +74,10 @@ mod tests {
 
     /// Returns the number of endings, one every `pause`, after which the version is given up.
     fn given_up_after(pause: Duration, answers_between: bool) -> Option<usize> {
-        let began = Instant::now();
+        let started = Instant::now();
         let mut failures = InstanceFailures::default();
         (1..=100).find(|n| {
-            let now = began + pause * *n as u32;
+            let now = started + pause * *n as u32;
             let answered = answers_between.then(|| now - pause / 2);
             failures.record(now, answered)
         })

@@ -86,11 +86,11 @@ impl LocalInstance {
         let Some(mut place) = self.session.try_lock() else { return Turn::Over };
         let Some(session) = place.as_mut() else { return Turn::Over };
         let Some(jobs) = self.queue.try_take(version.batch_limits()) else { return Turn::Over };
-        let began = Instant::now();
+        let started = Instant::now();
         let mut worker = BatchWorker { version, slot: &self.slot, session };
         match catch_unwind(AssertUnwindSafe(|| worker.serve(jobs))) {
             Ok(BatchOutcome::Answered(measured)) => {
-                let took = began.elapsed();
+                let took = started.elapsed();
                 self.queue.record_run(took, measured);
                 if let (Some(slow_runs), TimingScope::Rows(rows)) = (slow_runs, measured) {
                     slow_runs.record(took, rows);

@@ -46,7 +46,7 @@ impl ServedVersion {
             )));
         }
         let Arrival { ref request, check, terms, deadline, kind, .. } = *arrival;
-        let began = Instant::now();
+        let started = Instant::now();
         let part_rows = part_rows(request.rows, max_rows);
         if part_rows.len() > PARTS_MAX {
             return Err(InferError::InvalidArgument(format!(
@@ -76,7 +76,7 @@ impl ServedVersion {
             .await?;
         let answer = self.put_together(answers, &part_rows)?;
         // Time after the last answer counts towards the request.
-        Ok(within(answer.answered_at.saturating_duration_since(began), answer))
+        Ok(within(answer.answered_at.saturating_duration_since(started), answer))
     }
 
     fn put_together(

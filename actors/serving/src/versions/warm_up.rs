@@ -125,7 +125,7 @@ impl Clock {
 
     fn now(self) -> Duration {
         match self {
-            Self::OnTheWall(began) => began.elapsed(),
+            Self::OnTheWall(started) => started.elapsed(),
             Self::OfThread => {
                 let now = clock_gettime(ClockId::ThreadCPUTime);
                 Duration::new(now.tv_sec.unsigned_abs(), u32::try_from(now.tv_nsec).unwrap_or_default())
@@ -141,9 +141,9 @@ mod tests {
     const PAUSE: Duration = Duration::from_millis(30);
 
     fn measure_a_pause(clock: Clock) -> Duration {
-        let began = clock.now();
+        let started = clock.now();
         std::thread::sleep(PAUSE);
-        clock.now() - began
+        clock.now() - started
     }
 
     #[test]

@@ -76,11 +76,11 @@ impl BatchWorker<'_> {
                 TakeResult::Nothing => return StopReason::Idle,
                 TakeResult::End => return StopReason::ForGood,
             };
-            let began = Instant::now();
+            let started = Instant::now();
             match self.serve(jobs) {
                 BatchOutcome::Answered(_) if self.session.has_lost_gpu() => return StopReason::ForGood,
                 BatchOutcome::Answered(measured) => {
-                    self.version.record_run(began.elapsed(), measured);
+                    self.version.record_run(started.elapsed(), measured);
                     // No request follows a probe. A node that loads many versions would pile up threads.
                     has_run_requests |= !matches!(measured, TimingScope::Nothing);
                     idle_max = if has_run_requests { IDLE_MAX } else { Duration::ZERO };

@@ -126,7 +126,7 @@ impl Steering {
             Self::Pause => RolloutCommand::Pause { name },
             Self::Resume => RolloutCommand::Resume { name },
             Self::Promote { full, winner } => RolloutCommand::Promote { name, full, winner },
-            Self::Abort { why } => RolloutCommand::Abort { name, why },
+            Self::Abort { why: reason } => RolloutCommand::Abort { name, why: reason },
             Self::Undo => RolloutCommand::Undo { name },
         }
     }

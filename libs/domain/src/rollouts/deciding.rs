@@ -30,7 +30,7 @@ pub(in super::super) fn decide(
         RolloutCommand::Pause { name } => pause(state, name),
         RolloutCommand::Resume { name } => resume(state, name),
         RolloutCommand::Promote { name, full, winner } => promote(state, name, *full, winner.as_ref()),
-        RolloutCommand::Abort { name, why } => abort(state, name, why),
+        RolloutCommand::Abort { name, why: reason } => abort(state, name, reason),
         RolloutCommand::Undo { name } => undo(state, context, name),
         RolloutCommand::SetArms { name, arms } => set_arms(state, name, arms),
         RolloutCommand::DropLearning { name, from, to } => drop_learning(state, name, *from, *to),
@@ -136,10 +136,10 @@ fn approve(rollout: &Rollout) -> Option<Vec<Event>> {
     Some(events)
 }
 
-fn abort(state: &State, name: &RolloutName, why: &str) -> DecideResult {
+fn abort(state: &State, name: &RolloutName, reason: &str) -> DecideResult {
     let rollout = unfinished(state, name)?;
-    let why = if why.is_empty() { "aborted by a person" } else { why };
-    Ok(finished(name, RolloutOutcome::Aborted, whole(rollout.stable()), why, &[]))
+    let reason = if reason.is_empty() { "aborted by a person" } else { reason };
+    Ok(finished(name, RolloutOutcome::Aborted, whole(rollout.stable()), reason, &[]))
 }
 
 fn undo(state: &State, context: &EntryContext, name: &RolloutName) -> DecideResult {
@@ -161,8 +161,8 @@ fn undo(state: &State, context: &EntryContext, name: &RolloutName) -> DecideResu
     for (ordinal, _) in &rollout.before {
         require_ready(found, *ordinal)?;
     }
-    let why = format!("undone by {}", context.principal.as_str());
-    Ok(finished(name, RolloutOutcome::Undone, rollout.before.clone(), &why, &[]))
+    let reason = format!("undone by {}", context.principal.as_str());
+    Ok(finished(name, RolloutOutcome::Undone, rollout.before.clone(), &reason, &[]))
 }
 
 /// Whether the route still has the weights that the rollout left.
@@ -265,9 +265,9 @@ fn publish(state: &State, step: &StepHeader, weights: &Weights) -> DecideResult 
     }
     require_floor(rollout, bandit, &weights)?;
     let name = step.name.clone();
-    let why = shortened(&step.why);
+    let reason = shortened(&step.why);
     let evidence = bounded(&step.evidence);
-    Ok(event(RolloutEvent::RolloutPublished { name, weights, why, evidence }))
+    Ok(event(RolloutEvent::RolloutPublished { name, weights, why: reason, evidence }))
 }
 
 fn conclude(state: &State, step: &StepHeader, winner: Option<Ordinal>) -> DecideResult {
@@ -452,8 +452,8 @@ fn model_of<'a>(state: &'a State, rollout: &Rollout) -> Result<&'a Model, Reject
 }
 
 /// Ends the rollout after its last stage. The candidate gets the whole route, unless it was only compared.
-fn last_stage_over(state: &State, rollout: &Rollout, why: &str, evidence: &[Measure]) -> Vec<Event> {
-    let promoted = |to| finished(&rollout.name, RolloutOutcome::Promoted, whole(to), why, evidence);
+fn last_stage_over(state: &State, rollout: &Rollout, reason: &str, evidence: &[Measure]) -> Vec<Event> {
+    let promoted = |to| finished(&rollout.name, RolloutOutcome::Promoted, whole(to), reason, evidence);
     match &rollout.spec.strategy {
         Strategy::BlueGreen { to, .. } => {
             let mut events = promoted(*to);
@@ -461,7 +461,7 @@ fn last_stage_over(state: &State, rollout: &Rollout, why: &str, evidence: &[Meas
             events
         }
         Strategy::Canary { to, .. } => promoted(*to),
-        _ => finished(&rollout.name, RolloutOutcome::Completed, whole(rollout.stable()), why, evidence),
+        _ => finished(&rollout.name, RolloutOutcome::Completed, whole(rollout.stable()), reason, evidence),
     }
 }
 
@@ -477,42 +477,48 @@ fn retire_blue(state: &State, rollout: &Rollout) -> Option<Event> {
 }
 
 /// Ends an experiment. The winning arm gets the whole route.
-fn won(rollout: &Rollout, winner: Ordinal, why: &str, evidence: &[Measure]) -> Vec<Event> {
+fn won(rollout: &Rollout, winner: Ordinal, reason: &str, evidence: &[Measure]) -> Vec<Event> {
     let ending =
         if winner == rollout.stable() { RolloutOutcome::Completed } else { RolloutOutcome::Promoted };
-    finished(&rollout.name, ending, whole(winner), why, evidence)
+    finished(&rollout.name, ending, whole(winner), reason, evidence)
 }
 
 fn whole(ordinal: Ordinal) -> Weights {
     vec![(ordinal, PartsPerMillion::WHOLE)]
 }
 
-fn advanced(name: &RolloutName, stage: u32, weights: Weights, why: &str, evidence: &[Measure]) -> Vec<Event> {
+fn advanced(
+    name: &RolloutName,
+    stage: u32,
+    weights: Weights,
+    reason: &str,
+    evidence: &[Measure],
+) -> Vec<Event> {
     let name = name.clone();
-    let why = shortened(why);
+    let reason = shortened(reason);
     let evidence = bounded(evidence);
-    event(RolloutEvent::RolloutAdvanced { name, stage, weights, why, evidence })
+    event(RolloutEvent::RolloutAdvanced { name, stage, weights, why: reason, evidence })
 }
 
 fn finished(
     name: &RolloutName,
     ending: RolloutOutcome,
     weights: Weights,
-    why: &str,
+    reason: &str,
     evidence: &[Measure],
 ) -> Vec<Event> {
     let name = name.clone();
-    let why = shortened(why);
+    let reason = shortened(reason);
     let evidence = bounded(evidence);
-    event(RolloutEvent::RolloutFinished { name, ending, weights, why, evidence })
+    event(RolloutEvent::RolloutFinished { name, ending, weights, why: reason, evidence })
 }
 
 pub(super) fn event(event: RolloutEvent) -> Vec<Event> {
     vec![Event::Rollout(event)]
 }
 
-pub(super) fn shortened(why: &str) -> String {
-    why.chars().take(WHY_CHARACTERS_MAX).collect()
+pub(super) fn shortened(reason: &str) -> String {
+    reason.chars().take(WHY_CHARACTERS_MAX).collect()
 }
 
 pub(super) fn bounded(evidence: &[Measure]) -> Vec<Measure> {

@@ -48,9 +48,9 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
             });
             enter_stage(state, context, name, weights);
         }
-        RolloutEvent::RolloutHeld { name, why, evidence } => {
+        RolloutEvent::RolloutHeld { name, why: reason, evidence } => {
             touch(state, context, name, |rollout| {
-                rollout.phase = RolloutPhase::Held { why: why.clone() };
+                rollout.phase = RolloutPhase::Held { why: reason.clone() };
                 rollout.evidence.clone_from(evidence);
             });
         }
@@ -61,7 +61,7 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
             let level = state.cluster.feature_level;
             touch(state, context, name, |rollout| cut_if_moved(rollout, now, level));
         }
-        RolloutEvent::RolloutFinished { name, ending, weights, why, evidence } => {
+        RolloutEvent::RolloutFinished { name, ending, weights, why: reason, evidence } => {
             let now = state.cluster.log_time;
             let by_decision = is_by_decision(state);
             touch(state, context, name, |rollout| {
@@ -71,9 +71,9 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
                     rollout.learning.merge_until(present.saturating_sub(apart));
                 }
                 let ending = *ending;
-                let why = why.clone();
+                let reason = reason.clone();
                 let at = context.wall_time;
-                rollout.phase = RolloutPhase::Finished { ending, why, at };
+                rollout.phase = RolloutPhase::Finished { ending, why: reason, at };
                 rollout.after.clone_from(weights);
                 rollout.evidence.clone_from(evidence);
             });

@@ -130,28 +130,32 @@ pub fn events() -> Vec<(String, Event)> {
     });
     let name = name;
     let weights = weights;
-    let why = || "numbers".to_owned();
+    let reason = || "numbers".to_owned();
     let advanced = RolloutEvent::RolloutAdvanced {
         name: name(),
         stage: 2,
         weights: weights(),
-        why: why(),
+        why: reason(),
         evidence: evidence(),
     };
-    let published =
-        RolloutEvent::RolloutPublished { name: name(), weights: weights(), why: why(), evidence: evidence() };
+    let published = RolloutEvent::RolloutPublished {
+        name: name(),
+        weights: weights(),
+        why: reason(),
+        evidence: evidence(),
+    };
     let finished = RolloutEvent::RolloutFinished {
         name: name(),
         ending: RolloutOutcome::RolledBack,
         weights: weights(),
-        why: why(),
+        why: reason(),
         evidence: evidence(),
     };
     let quarantined = RolloutEvent::RolloutArmsQuarantined {
         name: name(),
         arms: vec![Ordinal::new(3)],
         weights: weights(),
-        why: why(),
+        why: reason(),
         evidence: evidence(),
     };
     let recorded = RolloutEvent::FeedbackRecorded {
@@ -163,7 +167,7 @@ pub fn events() -> Vec<(String, Event)> {
     };
     let others = [
         ("event-8704-v2", advanced),
-        ("event-8705-v2", RolloutEvent::RolloutHeld { name: name(), why: why(), evidence: evidence() }),
+        ("event-8705-v2", RolloutEvent::RolloutHeld { name: name(), why: reason(), evidence: evidence() }),
         ("event-8706-v2", published),
         ("event-8707-v2", finished),
         ("event-870a-v2", recorded),

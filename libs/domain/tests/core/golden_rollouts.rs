@@ -273,13 +273,13 @@ pub fn events() -> Vec<(String, Event)> {
         ("-completed", RolloutOutcome::Completed),
     ];
     let endings = endings.map(|(suffix, ending)| {
-        let why = "numbers".to_owned();
+        let reason = "numbers".to_owned();
         let evidence = measures();
         let finished =
-            RolloutEvent::RolloutFinished { name: name(), ending, weights: weights(), why, evidence };
+            RolloutEvent::RolloutFinished { name: name(), ending, weights: weights(), why: reason, evidence };
         (format!("event-8707-v1{suffix}"), finished)
     });
-    let why = || "numbers".to_owned();
+    let reason = || "numbers".to_owned();
     let evidence = measures;
     let arms = vec![
         Arm { name: "old".parse().unwrap(), version: Ordinal::new(1), weight: ppm(600_000) },
@@ -294,17 +294,17 @@ pub fn events() -> Vec<(String, Event)> {
                 name: name(),
                 stage: 2,
                 weights: weights(),
-                why: why(),
+                why: reason(),
                 evidence: evidence(),
             },
         ),
-        ("event-8705-v1", RolloutEvent::RolloutHeld { name: name(), why: why(), evidence: evidence() }),
+        ("event-8705-v1", RolloutEvent::RolloutHeld { name: name(), why: reason(), evidence: evidence() }),
         (
             "event-8706-v1",
             RolloutEvent::RolloutPublished {
                 name: name(),
                 weights: weights(),
-                why: why(),
+                why: reason(),
                 evidence: evidence(),
             },
         ),

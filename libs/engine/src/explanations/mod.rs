@@ -208,7 +208,8 @@ impl Explainer {
         }
         if kind == ModelKind::Remote {
             let link = RemoteLink::from_version(runtime, path);
-            link.and_then(|link| link.check_repeatable()).map_err(|why| ExplainerError::Model(why.into()))?;
+            link.and_then(|link| link.check_repeatable())
+                .map_err(|reason| ExplainerError::Model(reason.into()))?;
         }
         let choice = match &options.output {
             Some(output) => find_output(&signature.outputs, classes, output)

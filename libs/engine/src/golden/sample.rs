@@ -130,18 +130,18 @@ impl GoldenSample {
 impl TensorDocument {
     /// Returns the type that the document names, and the contents.
     fn encode(&self, rule: Coercion) -> Result<(DataType, Contents), String> {
-        let wrong = |reason: String| format!("tensor '{}': {reason}", self.name);
+        let invalid = |reason: String| format!("tensor '{}': {reason}", self.name);
         let data_type = DataType::from_name(&self.datatype)
-            .ok_or_else(|| wrong(format!("datatype '{}' is not known", self.datatype)))?;
+            .ok_or_else(|| invalid(format!("datatype '{}' is not known", self.datatype)))?;
         let mut builder = TensorBuilder::new(data_type, rule, 0);
         push_nested(&self.data, &mut builder).map_err(|value| {
             let shown = python_json::marked_value(value)
                 .map_or_else(|| value.to_string(), |number| number.to_string());
-            wrong(format!("{shown} is no {}", data_type.name()))
+            invalid(format!("{shown} is no {}", data_type.name()))
         })?;
         let count = builder.count();
         let contents = if element_count(&self.shape) == Some(count) { builder.finish().ok() } else { None };
-        let misfit = || wrong(format!("shape {:?} does not hold the {count} elements of data", self.shape));
+        let misfit = || invalid(format!("shape {:?} does not hold the {count} elements of data", self.shape));
         Ok((data_type, contents.ok_or_else(misfit)?))
     }
 }

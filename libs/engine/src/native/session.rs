@@ -190,7 +190,7 @@ impl TreeSession {
                 format!("the model needs input '{name}'; send null if its value is missing").into(),
             ));
         }
-        let began = Instant::now();
+        let started = Instant::now();
         let rows_of = |request: &Arc<CheckedRequest>| {
             let given = request.inputs.iter().zip(specs).find(|(input, _)| !input.is_absent());
             given.map_or(0, |(input, spec)| input.elements / width(spec))
@@ -212,7 +212,7 @@ impl TreeSession {
             self.model.predict(&inputs, rows, &self.scores, RunThreads { threads: self.threads, stop })?;
         let of_further = columns.split_off(self.model.declared.outputs.len());
         let extras = self.scores.iter().map(|name| (*name).to_owned()).zip(of_further).collect();
-        Ok(RunOutput { columns, extras, relayed: None, began, ended: Instant::now() })
+        Ok(RunOutput { columns, extras, relayed: None, began: started, ended: Instant::now() })
     }
 
     /// Requests share a run only if they agree in the types of their contents.

@@ -205,14 +205,14 @@ impl OnnxSession {
                 values.push((Cow::Borrowed(&spec.name), column.as_input()?));
             }
         }
-        let began = Instant::now();
+        let started = Instant::now();
         let outputs = self.session.run_with_options(SessionInputs::<0>::ValueMap(values), options)?;
         let ended = Instant::now();
         let mut columns = Vec::with_capacity(self.outputs.len());
         for (index, kind) in self.outputs.iter().enumerate() {
             columns.push(kind.column(&outputs[index])?);
         }
-        Ok(RunOutput { columns, extras: Vec::new(), relayed: None, began, ended })
+        Ok(RunOutput { columns, extras: Vec::new(), relayed: None, began: started, ended })
     }
 }
 

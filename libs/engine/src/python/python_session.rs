@@ -255,7 +255,7 @@ impl PythonSession {
         };
         let inputs = self.inputs.iter().map(|input| (&input.pieces[..], &input.shape[..]));
         let requests = self.memory.write(inputs).map_err(failed)?;
-        let began = Instant::now();
+        let started = Instant::now();
         let process = Arc::clone(&self.process);
         let mut extra_names = Vec::new();
         let reply = stop.run_in(&process, || -> io::Result<Result<Vec<u8>, RunError>> {
@@ -289,7 +289,7 @@ impl PythonSession {
             column.classes.clone_from(classes);
         }
         self.memory.shrink(&requests, &answers).map_err(failed)?;
-        Ok(RunOutput { columns, extras, relayed: None, began, ended })
+        Ok(RunOutput { columns, extras, relayed: None, began: started, ended })
     }
 
     /// Logs a traceback, or adds it to the error for the node. That of a shared run is dropped, because its requests

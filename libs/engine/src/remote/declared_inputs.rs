@@ -50,7 +50,7 @@ impl DeclaredInputs {
     /// Inputs that the sample lacks come last.
     pub(super) fn over(&self, mut inputs: Vec<TensorSpec>) -> Result<Vec<TensorSpec>, LoadError> {
         for (name, DeclaredInput { data_type, shape, optional }) in &self.0 {
-            let wrong = |problem: &str| format!("inputs.{name}: {problem}");
+            let invalid = |problem: &str| format!("inputs.{name}: {problem}");
             let place = inputs.iter().position(|input| input.name == *name);
             let guessed = place.map(|place| &inputs[place]);
             let data_type = match data_type {
@@ -58,10 +58,10 @@ impl DeclaredInputs {
                 None => guessed.map(|input| input.data_type),
             };
             let data_type =
-                data_type.ok_or_else(|| wrong("needs a type such as FP32, INT64, BOOL or BYTES"))?;
+                data_type.ok_or_else(|| invalid("needs a type such as FP32, INT64, BOOL or BYTES"))?;
             let axes = shape.as_deref().or_else(|| guessed?.shape.get(1..)).unwrap_or_default();
             if axes.len() > AXES_MAX || axes.iter().any(|length| *length == 0 || *length < -1) {
-                return Err(wrong(
+                return Err(invalid(
                     "the shape is that of one row's value, such as [3], or [-1] for any length",
                 )
                 .into());

@@ -130,9 +130,9 @@ pub(super) fn described(
         own.outputs = answer.outputs.into_iter().map(spec).collect();
     }
     if own.outputs.is_empty() {
-        let why = answer.reply.map(|reply| reply.underived).filter(|why| !why.is_empty());
-        let why = why.map(|why| format!(", because {why}")).unwrap_or_default();
-        return Err(format!("the service's answer to the sample has no fields{why}").into());
+        let reason = answer.reply.map(|reply| reply.underived).filter(|reason| !reason.is_empty());
+        let reason = reason.map(|reason| format!(", because {reason}")).unwrap_or_default();
+        return Err(format!("the service's answer to the sample has no fields{reason}").into());
     }
     warnings.extend(answer.notices.into_iter().take(NAMED_MAX));
     Ok(Described { own, sample, warnings, exchange: answer.exchange })

@@ -195,7 +195,7 @@ impl RemoteSession {
         let requests = std::mem::take(&mut self.requests);
         let terms = std::mem::take(&mut self.terms);
         let parts = &*terms.parts;
-        let began = Instant::now();
+        let started = Instant::now();
         match requests.len() {
             0 => return Err(RunError::Failed("a service gets no made-up rows".into())),
             1 => {}
@@ -222,7 +222,7 @@ impl RemoteSession {
         let (mut columns, problems) = self.version.fitted(&own, rows);
         let underived = reply.as_ref().map(|reply| reply.underived.clone()).filter(|why| !why.is_empty());
         let problem = underived.or_else(|| problems.first().map(|(_, problem)| problem.clone()));
-        let wrong = |problem| RunError::Failed(format!("the service's answer is wrong: {problem}").into());
+        let invalid = |problem| RunError::Failed(format!("the service's answer is wrong: {problem}").into());
         // An answer that cannot be rewritten is relayed too.
         let is_relayed = !has_map && reply.is_some() && (!answer.is_rewritten || problem.is_some());
         if let Some(reply) = reply.as_mut()
@@ -232,7 +232,7 @@ impl RemoteSession {
         } else if parts.is_whole && !has_map {
             let is_asked = |name: &str| parts.outputs.is_empty() || parts.outputs.iter().any(|it| it == name);
             if let Some((_, problem)) = problems.into_iter().find(|(name, _)| is_asked(name)) {
-                return Err(wrong(problem));
+                return Err(invalid(problem));
             }
             columns.extend(
                 own.into_iter().filter(|(name, _)| declared.outputs.iter().all(|it| it.name != *name)),
@@ -247,18 +247,24 @@ impl RemoteSession {
                 return Err(RunError::WrongInput(reason));
             }
         } else {
-            let columns = problem.map_or(Ok(columns), Err).map_err(wrong)?;
+            let columns = problem.map_or(Ok(columns), Err).map_err(invalid)?;
             let columns = columns.into_iter().map(|(_, column)| column).collect();
             return Ok(RunOutput {
                 columns,
                 extras: Vec::new(),
                 relayed: None,
-                began,
+                began: started,
                 ended: Instant::now(),
             });
         }
         let relayed = Some(Box::new(RemoteAnswer { outputs: columns, reply, ..RemoteAnswer::default() }));
-        Ok(RunOutput { columns: Vec::new(), extras: Vec::new(), relayed, began, ended: Instant::now() })
+        Ok(RunOutput {
+            columns: Vec::new(),
+            extras: Vec::new(),
+            relayed,
+            began: started,
+            ended: Instant::now(),
+        })
     }
 }
 

@@ -396,9 +396,9 @@ impl InputChecker<'_> {
             )));
         };
         let filled = filled_fields(contents);
-        if let Some((wrong, _)) = filled.iter().find(|(name, _)| *name != field) {
+        if let Some((invalid, _)) = filled.iter().find(|(name, _)| *name != field) {
             return Err(self.refuse(format!(
-                "contents of {wire_type} input '{}' for model '{}' must be in {field}, but {wrong} came",
+                "contents of {wire_type} input '{}' for model '{}' must be in {field}, but {invalid} came",
                 self.spec.name, self.model
             )));
         }

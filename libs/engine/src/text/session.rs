@@ -176,12 +176,12 @@ impl TextSession {
         let rows = rows.as_ref().map_err(|reason| RunError::Invalid(reason.clone().into()))?;
         let limits = if model.shares_runs { limits } else { DeviceLimits { tokens_per_run: 0, ..limits } };
         let mut vectors = vec![Vec::new(); rows.len()];
-        let mut began = None;
+        let mut started = None;
         for (rows, vectors) in rows.chunks(TEXTS_TOGETHER_MAX).zip(vectors.chunks_mut(TEXTS_TOGETHER_MAX)) {
             let texts = rows.iter().map(|row| model.tokens(row)).collect::<Result<Vec<_>, _>>();
             let texts =
                 texts.map_err(|why| RunError::Invalid(Reason::quoting("a text cannot be read", why)))?;
-            began.get_or_insert_with(Instant::now);
+            started.get_or_insert_with(Instant::now);
             let lengths: Vec<usize> = texts.iter().map(|text| text.ids.len()).collect();
             for indexes in runs::plan(&lengths, &limits) {
                 let together: Vec<&TokenizedText> = indexes.iter().map(|index| &texts[*index]).collect();
@@ -210,7 +210,7 @@ impl TextSession {
             relayed: None,
             columns,
             extras: Vec::new(),
-            began: began.unwrap_or_else(Instant::now),
+            began: started.unwrap_or_else(Instant::now),
             ended: Instant::now(),
         })
     }

@@ -122,9 +122,9 @@ struct DenseConfig {
 impl Dense {
     /// Reads the layer from its folder. Blocking.
     pub(super) fn open(files: &TextFiles, folder: &str) -> Result<Self, String> {
-        let wrong = |reason: String| format!("the dense layer in {folder} cannot be used: {reason}");
+        let invalid = |reason: String| format!("the dense layer in {folder} cannot be used: {reason}");
         let config: Option<DenseConfig> = files.json(&format!("{folder}/config.json"))?;
-        let config = config.ok_or_else(|| wrong("its config.json is missing".to_owned()))?;
+        let config = config.ok_or_else(|| invalid("its config.json is missing".to_owned()))?;
         let has_default_function = config.activation_function.is_none();
         let class = config.activation_function.as_deref().unwrap_or("Tanh");
         let function: fn(f32) -> f32 = match class.rsplit('.').next() {
@@ -134,17 +134,17 @@ impl Dense {
             Some("Sigmoid") => |number| 1.0 / (1.0 + (-number).exp()),
             Some("SiLU") => |number| number / (1.0 + (-number).exp()),
             Some("GELU") => |number| 0.5 * number * (1.0 + libm::erff(number / std::f32::consts::SQRT_2)),
-            _ => return Err(wrong(format!("the activation_function '{class}' is not supported"))),
+            _ => return Err(invalid(format!("the activation_function '{class}' is not supported"))),
         };
         let weights = module_weights(files, folder)?;
-        let weight = weights.numbers("linear.weight").map_err(wrong)?;
+        let weight = weights.numbers("linear.weight").map_err(invalid)?;
         let rows = weight.len() / config.in_features.max(1);
         let bias = match weights.get("linear.bias") {
-            Some(_) if config.bias != Some(false) => weights.numbers("linear.bias").map_err(wrong)?,
+            Some(_) if config.bias != Some(false) => weights.numbers("linear.bias").map_err(invalid)?,
             _ => vec![0.0; rows],
         };
         if bias.len() != rows || rows == 0 || weight.len() != rows * config.in_features {
-            return Err(wrong("its weights have other lengths than its configuration says".to_owned()));
+            return Err(invalid("its weights have other lengths than its configuration says".to_owned()));
         }
         Ok(Self { weight, bias, width: config.in_features, function, has_default_function })
     }

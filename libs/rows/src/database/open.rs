@@ -40,9 +40,9 @@ impl DatabaseAddress {
             let reason = "no file describes this database; STARLING_DATABASES=NAME=FILE names it, as the key `databases` of a node does";
             RowsError::file(self, reason)
         })?;
-        let wrong = |error: &dyn std::fmt::Display| RowsError::file(file.display(), error.to_string());
-        let text = std::fs::read_to_string(file).map_err(|error| wrong(&error))?;
-        let table: toml::Table = text.parse().map_err(|error: toml::de::Error| wrong(&error.message()))?;
+        let invalid = |error: &dyn std::fmt::Display| RowsError::file(file.display(), error.to_string());
+        let text = std::fs::read_to_string(file).map_err(|error| invalid(&error))?;
+        let table: toml::Table = text.parse().map_err(|error: toml::de::Error| invalid(&error.message()))?;
         let mut driver = None;
         let mut options = Vec::new();
         for (key, value) in table {
@@ -51,7 +51,7 @@ impl DatabaseAddress {
                 toml::Value::Integer(_) | toml::Value::Float(_) | toml::Value::Boolean(_) => {
                     value.to_string()
                 }
-                _ => return Err(wrong(&format!("{key} must be a text, a number, true or false"))),
+                _ => return Err(invalid(&format!("{key} must be a text, a number, true or false"))),
             };
             match key.as_str() {
                 "driver" => driver = Some(value),
@@ -61,17 +61,17 @@ impl DatabaseAddress {
                 _ => options.push((OptionDatabase::Other(key), OptionValue::String(value))),
             }
         }
-        let driver = driver.ok_or_else(|| wrong(&"driver = \"/path/of/its/library.so\" is missing"))?;
+        let driver = driver.ok_or_else(|| invalid(&"driver = \"/path/of/its/library.so\" is missing"))?;
         let secrets = secrets(&options);
         let mut driver = ManagedDriver::load_dynamic_from_filename(&driver, None, AdbcVersion::V110)
-            .map_err(|error| wrong(&format!("the driver {driver} cannot be loaded: {}", error.message)))?;
+            .map_err(|error| invalid(&format!("the driver {driver} cannot be loaded: {}", error.message)))?;
         // Drivers repeat options that they cannot read, so passwords are removed from their messages.
-        let wrong = |mut error: adbc_core::error::Error| {
+        let invalid = |mut error: adbc_core::error::Error| {
             error.message = without(&secrets, &error.message);
             self.wrong(&error)
         };
-        let database = driver.new_database_with_opts(options).map_err(wrong)?;
-        let connection = database.new_connection().map_err(wrong)?;
+        let database = driver.new_database_with_opts(options).map_err(invalid)?;
+        let connection = database.new_connection().map_err(invalid)?;
         let vendor = vendor(&connection).unwrap_or(Vendor::Other);
         Ok(DbSession { connection, vendor })
     }

@@ -118,8 +118,8 @@ fn convert(
             Ok(values) => {
                 return parts(&values, inputs, &kept.iter().map(|row| draws[*row]).collect::<Vec<_>>());
             }
-            Err(wrong) => {
-                for (row, (column, reason)) in wrong {
+            Err(invalid) => {
+                for (row, (column, reason)) in invalid {
                     let row = kept[row];
                     let origin = placed.origin(row);
                     let values = placed.values(row);

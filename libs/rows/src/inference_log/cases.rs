@@ -64,8 +64,8 @@ pub async fn take(
     let mut asked = RecordBatch::try_new(Arc::new(Schema::new(fields)), columns)?;
     let mut unfit = None;
     while rows.num_rows() > 0 {
-        let wrong = match to_tensors::convert(&asked, inputs, &feeds, &mut 0)? {
-            Err(wrong) => wrong,
+        let invalid = match to_tensors::convert(&asked, inputs, &feeds, &mut 0)? {
+            Err(invalid) => invalid,
             Ok(values) => {
                 if values.iter().any(|values| values.alike_from(0, rows.num_rows()) < rows.num_rows()) {
                     let reason =
@@ -78,11 +78,11 @@ pub async fn take(
                 return Ok(Cases { rows: as_parquet(&rows)?, decisions, versions, inputs, unfit });
             }
         };
-        let first = wrong
+        let first = invalid
             .first_key_value()
             .map(|(_, (column, _))| format!("a value of '{column}' has another type or shape"));
         unfit = unfit.or(first);
-        let fits: BooleanArray = (0..rows.num_rows()).map(|row| Some(!wrong.contains_key(&row))).collect();
+        let fits: BooleanArray = (0..rows.num_rows()).map(|row| Some(!invalid.contains_key(&row))).collect();
         rows = filter_record_batch(&rows, &fits)?;
         asked = filter_record_batch(&asked, &fits)?;
     }
@@ -118,10 +118,10 @@ fn by_own_names(given: &StructArray, inputs: &[ColumnSpec]) -> Result<IndexMap<S
 }
 
 fn read(file: &Path) -> Result<RecordBatch, RowsError> {
-    let wrong = |error: ParquetError| RowsError::rejected(file.display(), error);
-    let reader = ParquetRecordBatchReaderBuilder::try_new(File::open(file)?).map_err(wrong)?;
+    let invalid = |error: ParquetError| RowsError::rejected(file.display(), error);
+    let reader = ParquetRecordBatchReaderBuilder::try_new(File::open(file)?).map_err(invalid)?;
     let schema = Arc::clone(reader.schema());
-    let batches = reader.build().map_err(wrong)?.collect::<Result<Vec<_>, _>>()?;
+    let batches = reader.build().map_err(invalid)?.collect::<Result<Vec<_>, _>>()?;
     Ok(concat_batches(&schema, &batches)?)
 }
 
@@ -137,11 +137,11 @@ fn texts(rows: &RecordBatch, name: &str) -> Result<Vec<String>, RowsError> {
 }
 
 fn as_parquet(rows: &RecordBatch) -> Result<Vec<u8>, RowsError> {
-    let wrong = |error: ParquetError| RowsError::unusable(error);
+    let invalid = |error: ParquetError| RowsError::unusable(error);
     let mut parquet = Vec::new();
-    let mut writer = ArrowWriter::try_new(&mut parquet, rows.schema(), None).map_err(wrong)?;
-    writer.write(rows).map_err(wrong)?;
-    writer.close().map_err(wrong)?;
+    let mut writer = ArrowWriter::try_new(&mut parquet, rows.schema(), None).map_err(invalid)?;
+    writer.write(rows).map_err(invalid)?;
+    writer.close().map_err(invalid)?;
     Ok(parquet)
 }
 

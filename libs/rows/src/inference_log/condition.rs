@@ -64,14 +64,14 @@ impl RowCondition {
         sql: &str,
         hash: impl Fn(&[u8]) -> String + Send + Sync + 'static,
     ) -> Result<Self, RowsError> {
-        let wrong = |reason: String| {
+        let invalid = |reason: String| {
             RowsError::Refused(format!(
                 "the condition is not understood: {reason}; an example is inputs.customer_id = 'c-17'"
             ))
         };
-        let mut expr = parse_expression(sql).map_err(|error| wrong(error.to_string()))?;
+        let mut expr = parse_expression(sql).map_err(|error| invalid(error.to_string()))?;
         if let ControlFlow::Break(part) = expr.visit(&mut Paths) {
-            return Err(wrong(format!("{part} is not the name of a column or of a field")));
+            return Err(invalid(format!("{part} is not the name of a column or of a field")));
         }
         Ok(Self { expr, hash: Box::new(hash) })
     }
@@ -179,9 +179,9 @@ fn names_only_parameters(expr: &Expr) -> bool {
 }
 
 /// Refuses a condition that would miss rows, and tells what to write instead.
-pub(super) fn refusal(column: &str, why: &str) -> RowsError {
+pub(super) fn refusal(column: &str, reason: &str) -> RowsError {
     RowsError::Refused(format!(
-        "{column} {why}, and this condition would leave such rows; write {column} = 'VALUE' or {column} IN ('VALUE', …), also joined with AND and OR"
+        "{column} {reason}, and this condition would leave such rows; write {column} = 'VALUE' or {column} IN ('VALUE', …), also joined with AND and OR"
     ))
 }
 
@@ -605,7 +605,10 @@ mod tests {
         assert_eq!(meant("inputs.customer_texts[1] = 'a'").unwrap().hashes.len(), 1);
         for condition in ["m.inputs.plan = 'a'", "inputs['plan']['x'] = 'a'", "inputs.lower(plan) = 'a'"] {
             let refusal = meant(condition).map(|meant| meant.missing);
-            assert!(refusal.is_err_and(|why| why.contains("is not the name of a column")), "{condition}");
+            assert!(
+                refusal.is_err_and(|reason| reason.contains("is not the name of a column")),
+                "{condition}"
+            );
         }
     }
 

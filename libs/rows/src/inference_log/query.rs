@@ -418,9 +418,9 @@ impl Writer {
                 *count += batch.num_rows() as u64;
                 encoder.write(&batch)?;
                 if file.metadata()?.len() > *bytes_max {
-                    let why =
+                    let reason =
                         format!("the disk has no room for the answer, {count} rows until here; ask for less");
-                    return Err(RowsError::Refused(why));
+                    return Err(RowsError::Refused(reason));
                 }
                 Ok(())
             }

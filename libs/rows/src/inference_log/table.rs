@@ -187,14 +187,14 @@ impl InferenceLogTable {
         rows: &mut InferenceLogRows,
         left_out: &mut usize,
     ) -> Result<(), RowsError> {
-        let wrong = |error| self.wrong(&error);
+        let invalid = |error| self.wrong(&error);
         let table = self.open().await?;
         if let Some(table) = &table
-            && has(table, piece).await.map_err(wrong)?
+            && has(table, piece).await.map_err(invalid)?
         {
             return Ok(());
         }
-        let known = table.as_ref().map(schema_of).transpose().map_err(wrong)?;
+        let known = table.as_ref().map(schema_of).transpose().map_err(invalid)?;
         let known = known.unwrap_or_else(|| Arc::new(Schema::empty()));
         rows.leave_out_stray_bytes(&known);
         *left_out += rows.limit_parameters(&known);
@@ -202,13 +202,13 @@ impl InferenceLogTable {
         let mut table = match table {
             Some(table) => table,
             None => {
-                let columns = columns(&rows.schema()).map_err(wrong)?;
+                let columns = columns(&rows.schema()).map_err(invalid)?;
                 let made = CreateBuilder::new()
                     .with_location(self.folder.url.as_str())
                     .with_columns(columns)
                     .with_configuration(self.properties())
                     .with_save_mode(SaveMode::ErrorIfExists);
-                made.await.map_err(wrong)?
+                made.await.map_err(invalid)?
             }
         };
         let _lock = self.lock(APPENDING, File::lock_shared).await?;
@@ -216,11 +216,11 @@ impl InferenceLogTable {
         let transaction = Transaction::new_with_last_update(&piece.job, piece.number, now);
         let properties = CommitProperties::default().with_application_transaction(transaction);
         let mut writer =
-            RecordBatchWriter::for_table(&table).map_err(wrong)?.with_commit_properties(properties);
-        writer.write_with_mode(rows, WriteMode::MergeSchema).await.map_err(wrong)?;
+            RecordBatchWriter::for_table(&table).map_err(invalid)?.with_commit_properties(properties);
+        writer.write_with_mode(rows, WriteMode::MergeSchema).await.map_err(invalid)?;
         let Err(error) = writer.flush_and_commit(&mut table).await else { return Ok(()) };
         self.remove_uncommitted(&writer.flush().await.unwrap_or_default(), &error).await?;
-        Err(wrong(error))
+        Err(invalid(error))
     }
 
     /// Deletes the files of a commit that has lost against another writer. `forget` would have to wait for them.
@@ -259,12 +259,12 @@ impl InferenceLogTable {
 
     /// Tables of earlier releases lack the property.
     async fn limit_markers(&self) -> Result<(), RowsError> {
-        let (Some(table), wrong) = (self.open().await?, |error| self.wrong(&error)) else { return Ok(()) };
-        if table.snapshot().map_err(wrong)?.metadata().configuration().contains_key(MARKERS_KEPT.0) {
+        let (Some(table), invalid) = (self.open().await?, |error| self.wrong(&error)) else { return Ok(()) };
+        if table.snapshot().map_err(invalid)?.metadata().configuration().contains_key(MARKERS_KEPT.0) {
             return Ok(());
         }
         let property = [(MARKERS_KEPT.0.to_owned(), MARKERS_KEPT.1.to_owned())];
-        table.set_tbl_properties().with_properties(property.into()).await.map(drop).map_err(wrong)
+        table.set_tbl_properties().with_properties(property.into()).await.map(drop).map_err(invalid)
     }
 
     pub(super) async fn named_files(&self) -> Result<Vec<LogicalFileView>, RowsError> {
@@ -389,20 +389,20 @@ impl InferenceLogTable {
         changes: bool,
     ) -> Result<bool, RowsError> {
         let table = self.existing().await?;
-        let wrong = |error| self.wrong(&error);
+        let invalid = |error| self.wrong(&error);
         // A commit notices only the changes after this moment.
-        if !names_all(&table, files).map_err(wrong)? {
+        if !names_all(&table, files).map_err(invalid)? {
             return Ok(false);
         }
-        let mut writer = RecordBatchWriter::for_table(&table).map_err(wrong)?;
+        let mut writer = RecordBatchWriter::for_table(&table).map_err(invalid)?;
         while let Some(batch) = rows.next().await {
             let batch = batch?;
             (self.on_progress)();
             if batch.num_rows() > 0 {
-                writer.write(batch).await.map_err(wrong)?;
+                writer.write(batch).await.map_err(invalid)?;
             }
         }
-        let written = writer.flush().await.map_err(wrong)?;
+        let written = writer.flush().await.map_err(invalid)?;
         let added = written.iter().cloned().map(|mut add| {
             add.data_change = changes;
             Action::Add(add)
@@ -414,14 +414,14 @@ impl InferenceLogTable {
         } else {
             DeltaOperation::Optimize { predicate: None, target_size: FILE_BYTES_MAX }
         };
-        let snapshot = table.snapshot().map_err(wrong)?.snapshot();
+        let snapshot = table.snapshot().map_err(invalid)?.snapshot();
         let commit =
             CommitBuilder::from(CommitProperties::default()).with_actions(removed.chain(added).collect());
         let Err(error) = commit.build(Some(snapshot), table.log_store(), operation).await else {
             return Ok(true);
         };
         self.remove_uncommitted(&written, &error).await?;
-        if is_conflict(&error) { Ok(false) } else { Err(wrong(error)) }
+        if is_conflict(&error) { Ok(false) } else { Err(invalid(error)) }
     }
 
     /// Deletes files that the table has not used for this long. Full mode also deletes files that were never

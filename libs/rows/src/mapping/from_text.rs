@@ -21,7 +21,7 @@ pub(super) struct Numbers {
 }
 
 pub(super) fn read(texts: &StringArray, element: Element) -> Numbers {
-    let mut wrong = Reasons::new();
+    let mut invalid = Reasons::new();
     let mut missing = 0;
     // Nearly all values are plain numbers, which `$plain` reads; `$parse` knows all other forms.
     macro_rules! read {
@@ -40,7 +40,7 @@ pub(super) fn read(texts: &StringArray, element: Element) -> Numbers {
                 });
                 let value = text.and_then($parse);
                 if let (Some(text), None) = (text, value) {
-                    wrong.push((row, format!("'{}' is not {}", shortened(text), $words)));
+                    invalid.push((row, format!("'{}' is not {}", shortened(text), $words)));
                 }
                 builder.append_option(value);
             }
@@ -75,7 +75,7 @@ pub(super) fn read(texts: &StringArray, element: Element) -> Numbers {
             read!(Int64Builder, |text: &str| text.parse().ok(), number, "a whole number")
         }
     };
-    Numbers { values, wrong, missing }
+    Numbers { values, wrong: invalid, missing }
 }
 
 fn read_flag(text: &str) -> Option<bool> {

@@ -68,7 +68,7 @@ pub fn convert<'a>(
     feeds: &[InputColumns],
     missing: &mut usize,
 ) -> Result<Result<Vec<InputValues<'a>>, WrongRows>, RowsError> {
-    let mut wrong = WrongRows::new();
+    let mut invalid = WrongRows::new();
     let mut converted = Vec::new();
     for (spec, feed) in inputs.iter().zip(feeds) {
         let of_absent = match (feed, &spec.absent_as) {
@@ -94,21 +94,21 @@ pub fn convert<'a>(
             None
         };
         for (row, reason) in unfit {
-            wrong.entry(row).or_insert(reason);
+            invalid.entry(row).or_insert(reason);
         }
         let mut values = InputValues { spec, unknown_categories, columns, widened, common_shape: None };
         values.common_shape = values.shape_of_all(batch.num_rows());
         let may_differ = if values.common_shape.is_none() { batch.num_rows() } else { 0 };
         for row in 0..may_differ {
-            if !wrong.contains_key(&row)
+            if !invalid.contains_key(&row)
                 && let Err(reason) = values.shape(row)
             {
-                wrong.insert(row, (feed.columns().join(", "), reason));
+                invalid.insert(row, (feed.columns().join(", "), reason));
             }
         }
         converted.push(values);
     }
-    Ok(if wrong.is_empty() { Ok(converted) } else { Err(wrong) })
+    Ok(if invalid.is_empty() { Ok(converted) } else { Err(invalid) })
 }
 
 /// Converts the columns of an input to FP64, and leaves in `unfit` the rows that fit neither type.
@@ -151,7 +151,7 @@ fn input_values(
     missing: &mut usize,
 ) -> Result<(Vec<ColumnValues>, WrongRows), RowsError> {
     let mut columns = Vec::with_capacity(names.len());
-    let mut wrong = WrongRows::new();
+    let mut invalid = WrongRows::new();
     for name in names {
         let (place, field) = batch
             .schema_ref()
@@ -168,16 +168,16 @@ fn input_values(
                 )
             })?;
         for (row, reason) in reasons {
-            wrong.entry(row).or_insert_with(|| (name.clone(), reason));
+            invalid.entry(row).or_insert_with(|| (name.clone(), reason));
         }
         let needs_all = if spec.optional && !spec.takes_gaps { column.len() } else { 0 };
         for row in (0..needs_all).filter(|row| column.is_null(*row)) {
             let reason = "the value is missing; the model has a default for it, which holds where the whole column is left out";
-            wrong.entry(row).or_insert_with(|| (name.clone(), reason.to_owned()));
+            invalid.entry(row).or_insert_with(|| (name.clone(), reason.to_owned()));
         }
         columns.push(values);
     }
-    Ok((columns, wrong))
+    Ok((columns, invalid))
 }
 
 impl InputValues<'_> {
@@ -306,7 +306,7 @@ fn column_values(
 ) -> Result<(ColumnValues, Reasons), String> {
     let kind = kind.unwrap_or(ColumnType::Text);
     let mut column = plain(column)?;
-    let mut wrong = Reasons::new();
+    let mut invalid = Reasons::new();
     let values_wanted = spec.row_axes().iter().product::<i64>();
     if column.data_type() == &DataType::Utf8
         && spec.element != Element::Bytes
@@ -317,7 +317,7 @@ fn column_values(
         // In a CSV file, a list can only be written as text.
         let (lists, reasons) = written_lists(column.as_string::<i32>());
         column = lists;
-        wrong = reasons;
+        invalid = reasons;
     }
     let mut levels = Vec::new();
     let is_whole =
@@ -328,7 +328,7 @@ fn column_values(
         }
         let missing = (0..column.len()).filter(|row| column.is_null(*row));
         if levels.is_empty() {
-            wrong.extend(missing.map(|row| (row, "the list is missing".to_owned())));
+            invalid.extend(missing.map(|row| (row, "the list is missing".to_owned())));
         }
         levels.push(offsets);
         column = plain(&values)?;
@@ -336,17 +336,17 @@ fn column_values(
     let (elements, reasons) = exactly(&column, spec, missing)?;
     let values = ColumnValues { elements, levels };
     if reasons.is_empty() {
-        return Ok((values, wrong));
+        return Ok((values, invalid));
     }
     let rows = values.levels.first().map_or_else(|| values.elements.len(), |offsets| offsets.len() - 1);
     let mut reasons = reasons.into_iter().peekable();
     for row in 0..rows {
         let end = values.range(row..row + 1).end;
         while let Some((_, reason)) = reasons.next_if(|(place, _)| *place < end) {
-            wrong.push((row, reason));
+            invalid.push((row, reason));
         }
     }
-    Ok((values, wrong))
+    Ok((values, invalid))
 }
 
 /// Converts the variants of a type, such as dictionaries or `LargeUtf8`, to the basic type.
@@ -401,17 +401,18 @@ fn lists(column: &ArrayRef) -> Option<(Vec<usize>, ArrayRef)> {
 
 fn written_lists(texts: &StringArray) -> (ArrayRef, Reasons) {
     let mut lists = ListBuilder::new(Float64Builder::new());
-    let mut wrong = Reasons::new();
+    let mut invalid = Reasons::new();
     for (row, text) in texts.iter().enumerate() {
         match table_cells::written_list(text.unwrap_or_default()) {
             Some(numbers) => lists.append_value(numbers.into_iter().map(Some)),
             None => {
-                wrong.push((row, format!("'{}' is no list of numbers", shortened(text.unwrap_or_default()))));
+                invalid
+                    .push((row, format!("'{}' is no list of numbers", shortened(text.unwrap_or_default()))));
                 lists.append_value([]);
             }
         }
     }
-    (Arc::new(lists.finish()), wrong)
+    (Arc::new(lists.finish()), invalid)
 }
 
 /// Converts the values to elements of this type without gaps. Returns the index of each value that would lose
@@ -442,7 +443,7 @@ fn exactly(column: &ArrayRef, spec: &ColumnSpec, missing: &mut usize) -> Result<
         let whole = BinaryArray::from_iter_values(bytes.iter().map(|text| text.unwrap_or(gap)));
         return Ok((Arc::new(whole), Vec::new()));
     }
-    let (column, mut wrong) = match source {
+    let (column, mut invalid) = match source {
         DataType::Utf8 => {
             let numbers = from_text::read(column.as_string::<i32>(), element);
             *missing += numbers.missing;
@@ -465,10 +466,10 @@ fn exactly(column: &ArrayRef, spec: &ColumnSpec, missing: &mut usize) -> Result<
         (DataType::Int64, DataType::Float32) => rounded::<Int64Type>(&column, |value| value as f32),
         _ => cast_with_options(&column, &target, &options).map_err(|error| error.to_string())?,
     };
-    let known_wrong: Vec<usize> = wrong.iter().map(|(place, _)| *place).collect();
+    let known_wrong: Vec<usize> = invalid.iter().map(|(place, _)| *place).collect();
     let mut note = |place: usize, reason: String| {
         if known_wrong.binary_search(&place).is_err() {
-            wrong.push((place, reason));
+            invalid.push((place, reason));
         }
     };
     for place in changed(&column, &values) {
@@ -483,8 +484,8 @@ fn exactly(column: &ArrayRef, spec: &ColumnSpec, missing: &mut usize) -> Result<
         }
         values
     };
-    wrong.sort_by_key(|(place, _)| *place);
-    Ok((values, wrong))
+    invalid.sort_by_key(|(place, _)| *place);
+    Ok((values, invalid))
 }
 
 fn rounded<T: ArrowPrimitiveType>(column: &ArrayRef, round: impl Fn(T::Native) -> f32) -> ArrayRef {

@@ -57,9 +57,9 @@ impl DeltaSink {
         let kept = table.as_ref().and_then(schema_of).unwrap_or_else(|| Arc::new(Schema::empty()));
         let binding = PartitionBinding::for_table(target.partition(), &rows, &kept);
         let (own, made) = own_columns(&folder, &binding.schema_with_columns())?;
-        let wrong = |error: DeltaTableError| RowsError::storage(&folder.name, error);
+        let invalid = |error: DeltaTableError| RowsError::storage(&folder.name, error);
         let unfit = |reason: String| other_columns(&folder.name, reason);
-        let snapshot = table.as_ref().map(DeltaTable::snapshot).transpose().map_err(wrong)?;
+        let snapshot = table.as_ref().map(DeltaTable::snapshot).transpose().map_err(invalid)?;
         let partition_by =
             snapshot.map_or(&target.partition_by[..], |it| it.metadata().partition_columns()).to_vec();
         let (writer, places, columns) = match (
@@ -68,7 +68,7 @@ impl DeltaSink {
         ) {
             (Some((table, snapshot)), Ok(places)) => {
                 let columns = snapshot.schema().fields().cloned().collect();
-                (RecordBatchWriter::for_table(table).map_err(wrong)?, places, columns)
+                (RecordBatchWriter::for_table(table).map_err(invalid)?, places, columns)
             }
             (Some((table, _)), Err(error)) if keeps_columns(table, target) => return Err(error),
             _ => {
@@ -102,7 +102,7 @@ impl DeltaSink {
                 let schema = if table.is_some() { Arc::new((&all).try_into_arrow()?) } else { own };
                 let writer =
                     RecordBatchWriter::try_new(&folder.url, schema, Some(partition_by.clone()), None);
-                (writer.map_err(wrong)?, (0..columns.len()).collect(), columns)
+                (writer.map_err(invalid)?, (0..columns.len()).collect(), columns)
             }
         };
         let schema = writer.arrow_schema();

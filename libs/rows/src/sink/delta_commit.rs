@@ -83,14 +83,14 @@ pub(super) async fn commit(
     written: &UncommittedFiles,
     run: Option<&RunKey>,
 ) -> Result<(), RowsError> {
-    let wrong = |error| RowsError::storage(&folder.name, error);
+    let invalid = |error| RowsError::storage(&folder.name, error);
     let mut races = 0;
     let mut failures = 0;
     let mut failed = None;
     loop {
         let table = delta::writable(folder, target).await?;
         if let Some(table) = &table
-            && written.are_in(table, run).await.map_err(wrong)?
+            && written.are_in(table, run).await.map_err(invalid)?
         {
             return Ok(());
         }
@@ -99,7 +99,7 @@ pub(super) async fn commit(
             *(if read == version { &mut failures } else { &mut races }) += 1;
             // Without a run key, a failed request that still arrives would add the rows twice.
             if races >= RACES_MAX || failures >= if run.is_some() { FAILURES_MAX } else { 1 } {
-                return Err(wrong(error));
+                return Err(invalid(error));
             }
         }
         delta::require_free(folder, table.as_ref(), target)?;

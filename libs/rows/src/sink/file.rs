@@ -31,9 +31,9 @@ impl FileSink {
         existing: Option<IfExists>,
         schema: &SchemaRef,
     ) -> Result<Self, RowsError> {
-        let wrong = |reason: &dyn ToString| RowsError::file(address, reason.to_string());
+        let invalid = |reason: &dyn ToString| RowsError::file(address, reason.to_string());
         if existing == Some(IfExists::Append) {
-            return Err(wrong(&"rows are appended to folders and Delta tables, not to a file"));
+            return Err(invalid(&"rows are appended to folders and Delta tables, not to a file"));
         }
         let path = Path::new(address);
         let name = name_of(address);
@@ -46,11 +46,11 @@ impl FileSink {
         let aside = match &folder {
             Some(folder) => folder.temp_file(name)?,
             None => beside(path).map_err(|error| match error.kind() {
-                ErrorKind::NotFound => wrong(&"its folder does not exist"),
-                _ => wrong(&error),
+                ErrorKind::NotFound => invalid(&"its folder does not exist"),
+                _ => invalid(&error),
             })?,
         };
-        let out = aside.reopen().map_err(|error| wrong(&error))?;
+        let out = aside.reopen().map_err(|error| invalid(&error))?;
         let encoder = FileEncoder::new(format, schema, path, Box::new(out))?;
         Ok(Self { address: address.to_owned(), folder, is_once, aside, encoder })
     }

@@ -184,13 +184,13 @@ fn common_format(files: &[InputFile]) -> Result<InputFormat, RowsError> {
         if file.file.is_remote() && common.is_some_and(|(_, first)| first.ending() == file.ending()) {
             continue;
         }
-        let wrong = |reason: String| RowsError::file(&file.name, reason);
-        let opened = file.file.open().map_err(|error| wrong(error.to_string()))?;
-        let format = format::recognise(opened).map_err(wrong)?;
+        let invalid = |reason: String| RowsError::file(&file.name, reason);
+        let opened = file.file.open().map_err(|error| invalid(error.to_string()))?;
+        let format = format::recognise(opened).map_err(invalid)?;
         match common {
             Some((other, first)) if other != format => {
                 let reason = format!("it is {format}, and {} is {other}; choose with a pattern", first.name);
-                return Err(wrong(reason));
+                return Err(invalid(reason));
             }
             _ => common = Some((format, file)),
         }

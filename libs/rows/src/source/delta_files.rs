@@ -58,10 +58,10 @@ impl FileFilter {
 pub(super) async fn list(address: &str, wanted: &BTreeSet<Vec<String>>) -> Result<Vec<InputFile>, RowsError> {
     register_stores();
     let folder = Folder::open(address)?;
-    let wrong = |error| RowsError::storage(address, error);
+    let invalid = |error| RowsError::storage(address, error);
     let table =
-        deltalake_core::open_table(folder.url.clone()).await.map_err(|error| wrong(error.to_string()))?;
-    let snapshot = table.snapshot().map_err(|error| wrong(error.to_string()))?;
+        deltalake_core::open_table(folder.url.clone()).await.map_err(|error| invalid(error.to_string()))?;
+    let snapshot = table.snapshot().map_err(|error| invalid(error.to_string()))?;
     let mapping = snapshot.metadata().configuration().get("delta.columnMapping.mode");
     if mapping.is_some_and(|mode| mode == "id" || mode == "name") {
         let reason = "its files call the columns by other names (column mapping), which is not read; copy it into a table without that first, with CREATE TABLE … AS SELECT";

@@ -179,16 +179,16 @@ async fn find_in_bucket(
     found: &mut Vec<InputFile>,
     tables: &mut Tables,
 ) -> Result<(), RowsError> {
-    let wrong = |error: &dyn ToString| RowsError::file(address, error.to_string());
+    let invalid = |error: &dyn ToString| RowsError::file(address, error.to_string());
     let (bucket, path) = ObjectBucket::new(address)?;
     let path = path.trim_end_matches('/');
     let pattern =
-        path.contains(PATTERN).then(|| Pattern::new(path)).transpose().map_err(|error| wrong(&error))?;
+        path.contains(PATTERN).then(|| Pattern::new(path)).transpose().map_err(|error| invalid(&error))?;
     let folder = match path.find(PATTERN) {
         Some(begin) => path[..begin].rsplit_once('/').map_or("", |(folder, _)| folder),
         None => path,
     };
-    let prefix = StorePath::parse(folder).map_err(|error| wrong(&error))?;
+    let prefix = StorePath::parse(folder).map_err(|error| invalid(&error))?;
     let options = MatchOptions { require_literal_separator: true, ..MatchOptions::default() };
     let listed = storage::list(&bucket, &prefix, usize::MAX).await;
     let listed = listed.map_err(|error| RowsError::storage(address, error))?;

@@ -177,14 +177,14 @@ impl<'a> Exchange<'a> {
                 scored
             }
         };
-        let (scored, took) = scored.map_err(|why| self.go_back(&messages, why))?;
+        let (scored, took) = scored.map_err(|reason| self.go_back(&messages, reason))?;
         let has_backlog = messages.len() >= self.at_once;
         self.at_once = next_size(self.at_once, messages.len(), took);
         self.oldest_ms = self.oldest_ms.max(age_ms(&messages));
         let dead = scored.dead;
         let targets = [(self.to, dead < messages.len()), (self.stream.dead_letters.as_str(), dead > 0)];
         for (topic, _) in targets.into_iter().filter(|(_, is_needed)| *is_needed) {
-            self.require_topic(topic).map_err(|why| self.go_back(&messages, why))?;
+            self.require_topic(topic).map_err(|reason| self.go_back(&messages, reason))?;
         }
         if has_backlog && self.tried.is_empty() {
             *self.pending.get_mut() = Some((messages, scored));
@@ -340,9 +340,9 @@ impl<'a> Exchange<'a> {
     fn undo(&mut self, messages: &[OwnedMessage], error: &CommitError) -> BatchError {
         self.existing_topics.clear();
         let is_exactly_once = self.stream.is_exactly_once;
-        let (missing, why) = match error {
+        let (missing, reason) = match error {
             CommitError::Kafka(error) => (self.missing_topic(error), describe_error(error)),
-            CommitError::NotLogged(why) => (None, why.clone()),
+            CommitError::NotLogged(reason) => (None, reason.clone()),
         };
         let has_unsent = !is_exactly_once && self.writer.flush(Duration::ZERO).is_err();
         if has_unsent {
@@ -352,7 +352,7 @@ impl<'a> Exchange<'a> {
         }
         let spoiled = if is_exactly_once { None } else { self.writer.client().fatal_error() };
         let is_spoiled = has_unsent || spoiled.is_some();
-        let why = missing.or_else(|| spoiled.map(|(_, said)| said)).unwrap_or(why);
+        let reason = missing.or_else(|| spoiled.map(|(_, said)| said)).unwrap_or(reason);
         if self.tried.len() > TRIED_MAX {
             self.tried.clear();
         }
@@ -384,12 +384,12 @@ impl<'a> Exchange<'a> {
             !is_spoiled
         };
         if is_undone {
-            match self.go_back(messages, why) {
+            match self.go_back(messages, reason) {
                 BatchError::RetryLater(_) if has_found => BatchError::RetryNow,
                 trouble => trouble,
             }
         } else {
-            BatchError::Reconnect(why)
+            BatchError::Reconnect(reason)
         }
     }
 
@@ -435,7 +435,7 @@ impl<'a> Exchange<'a> {
     }
 
     /// Has the messages read again, and those that were read after them.
-    fn go_back(&mut self, messages: &[OwnedMessage], why: String) -> BatchError {
+    fn go_back(&mut self, messages: &[OwnedMessage], reason: String) -> BatchError {
         let ahead = std::mem::take(&mut self.ahead);
         let mut first = HashMap::new();
         for message in messages.iter().chain(&ahead) {
@@ -446,22 +446,22 @@ impl<'a> Exchange<'a> {
             sought.elements().iter().try_for_each(|one| one.error())
         });
         match sought {
-            Ok(()) => BatchError::RetryLater(why),
-            Err(_) => BatchError::Reconnect(why),
+            Ok(()) => BatchError::RetryLater(reason),
+            Err(_) => BatchError::Reconnect(reason),
         }
     }
 
-    /// Has the lag measured. `why` is the problem that holds the stream up.
-    pub(super) fn ask_for_status(&mut self, thread: &StatusThread, why: &str) {
+    /// Has the lag measured. `reason` is the problem that holds the stream up.
+    pub(super) fn ask_for_status(&mut self, thread: &StatusThread, reason: &str) {
         let Ok(positions) = self.reader.position() else { return };
         let scored = self.pending.get_mut().as_ref().map_or(0, |(messages, _)| messages.len());
         let pending = (scored + self.ahead.len()) as u64;
         // The lag leaves out offered partitions, so it cannot show that the wait for them is over.
-        let why = if self.reader.context().rebalances.has_offer() { "" } else { why };
+        let reason = if self.reader.context().rebalances.has_offer() { "" } else { reason };
         let group = self.group.to_owned();
         let oldest_ms = self.oldest_ms;
-        let why = why.to_owned();
-        if thread.ask(Progress { group, positions, pending, oldest_ms, why }) {
+        let reason = reason.to_owned();
+        if thread.ask(Progress { group, positions, pending, oldest_ms, why: reason }) {
             self.oldest_ms = 0;
         }
     }

@@ -191,8 +191,8 @@ pub fn run(
 ) -> Result<(), RowsError> {
     let (brokers, from) = topic(&stream.from)?;
     if stream.is_exactly_once && topic(&stream.to)?.0 != brokers {
-        let why = "answers come exactly once only if both topics have the same brokers";
-        return Err(RowsError::file(&stream.to, why));
+        let reason = "answers come exactly once only if both topics have the same brokers";
+        return Err(RowsError::file(&stream.to, reason));
     }
     let registry = RegistrySettings::new(&stream.properties)?.zip(parts);
     let setup = Setup::new(stream, registry.is_some())?;
@@ -228,8 +228,8 @@ fn exchange_for_ever(
     loop {
         let mut exchange = match Exchange::open(stream, setup, watchdog, &mut tried) {
             Ok(exchange) => exchange,
-            Err(why) => {
-                wait(stream, &mut status, why, &mut backoff, say);
+            Err(reason) => {
+                wait(stream, &mut status, reason, &mut backoff, say);
                 continue;
             }
         };
@@ -237,9 +237,9 @@ fn exchange_for_ever(
             match exchange.next(scorer, &mut status) {
                 Ok(()) => backoff.reset(),
                 Err(BatchError::RetryNow) => {}
-                Err(BatchError::RetryLater(why)) => wait(stream, &mut status, why, &mut backoff, say),
-                Err(BatchError::Reconnect(why)) => {
-                    wait(stream, &mut status, why, &mut backoff, say);
+                Err(BatchError::RetryLater(reason)) => wait(stream, &mut status, reason, &mut backoff, say),
+                Err(BatchError::Reconnect(reason)) => {
+                    wait(stream, &mut status, reason, &mut backoff, say);
                     break;
                 }
             }
@@ -251,7 +251,7 @@ fn exchange_for_ever(
                     status.lag = lag;
                     status.partitions = measured.partitions;
                 }
-                if measured.solved.is_some_and(|why| why == status.why) {
+                if measured.solved.is_some_and(|reason| reason == status.why) {
                     status.why.clear();
                 }
                 early_deletion = measured.warning;
@@ -274,11 +274,11 @@ fn exchange_for_ever(
 fn wait(
     stream: &Stream,
     status: &mut StreamStatus,
-    why: String,
+    reason: String,
     backoff: &mut Backoff,
     say: &mut dyn FnMut(&StreamStatus),
 ) {
-    status.why = why;
+    status.why = reason;
     say(status);
     std::thread::sleep(backoff.next_wait() / stream.speedup.get());
 }

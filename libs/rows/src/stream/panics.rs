@@ -28,8 +28,8 @@ pub(super) fn answer(
     match (answered, messages) {
         (Ok(answers), _) => answers.inspect(|_| before_commit.push(scorer.before_commit())),
         (Err(panic), [message]) => {
-            let why = format!("it cannot be answered: {}; {}", said(&*panic), place_of(message));
-            Ok(vec![Outgoing::Refused(why)])
+            let reason = format!("it cannot be answered: {}; {}", said(&*panic), place_of(message));
+            Ok(vec![Outgoing::Refused(reason)])
         }
         (Err(_), _) => {
             let (first, second) = messages.split_at(messages.len() / 2);
@@ -71,7 +71,7 @@ mod tests {
         assert_eq!(before_commit.len(), 2, "both halves around it are counted");
         let said = answers.into_iter().map(|answer| match answer {
             Outgoing::Message(value, _) => String::from_utf8_lossy(&value).into_owned(),
-            Outgoing::Refused(why) => why,
+            Outgoing::Refused(reason) => reason,
             Outgoing::Deletion | Outgoing::TooLarge | Outgoing::Outputs(_) => String::new(),
         });
         let refused = "it cannot be answered: a bad one; the message is at payments, partition 2, offset 2";

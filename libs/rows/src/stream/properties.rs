@@ -19,7 +19,7 @@ pub fn parse_properties(text: &str) -> Result<BTreeMap<String, String>, RowsErro
         if line.is_empty() || line.starts_with(['#', '!']) {
             continue;
         }
-        let refused = |why: &str| RowsError::Refused(format!("line {number}: {why}"));
+        let refused = |reason: &str| RowsError::Refused(format!("line {number}: {reason}"));
         let (name, value) = line.split_once('=').ok_or_else(|| refused("expected name=value"))?;
         let name = name.trim();
         let value = value.trim();
@@ -28,7 +28,7 @@ pub fn parse_properties(text: &str) -> Result<BTreeMap<String, String>, RowsErro
         } else {
             check_client_property(name, value)
         };
-        checked.map_err(|why| refused(&format!("{} {why}", printable(name))))?;
+        checked.map_err(|reason| refused(&format!("{} {reason}", printable(name))))?;
         properties.insert(name.to_owned(), value.to_owned());
     }
     TokenProvider::take(&properties)?;

@@ -36,9 +36,9 @@ pub(super) fn letter<'a>(
     match answer {
         None | Some(Outgoing::Deletion) => OutputRecord { topic: to, value: None, headers: Vec::new() },
         Some(Outgoing::Message(value, headers)) => OutputRecord { topic: to, value: Some(value), headers },
-        Some(Outgoing::Refused(why)) => {
+        Some(Outgoing::Refused(reason)) => {
             let value = message.payload().map(<[u8]>::to_vec);
-            OutputRecord { topic: dead_letters, value, headers: vec![("starling-error", why)] }
+            OutputRecord { topic: dead_letters, value, headers: vec![("starling-error", reason)] }
         }
         Some(Outgoing::Outputs(_)) => letter(
             message,
@@ -47,14 +47,14 @@ pub(super) fn letter<'a>(
             dead_letters,
         ),
         Some(Outgoing::TooLarge) => {
-            let why = format!(
+            let reason = format!(
                 "the brokers refuse the answer: it is larger than the topic allows, has a time that is too far off, or no key where one has to be; {}",
                 place_of(message)
             );
             OutputRecord {
                 topic: dead_letters,
                 value: Some(Vec::new()),
-                headers: vec![("starling-error", why)],
+                headers: vec![("starling-error", reason)],
             }
         }
     }

@@ -54,7 +54,7 @@ impl StatusThread {
         scope.spawn(move || {
             let mut retention = Retention::default();
             let mut observer = None;
-            for Progress { group, positions, pending, oldest_ms, why } in asked {
+            for Progress { group, positions, pending, oldest_ms, why: reason } in asked {
                 retention.consider(to.1, oldest_ms, || setup.kept_ms(to.0, to.1));
                 if observer.as_ref().is_none_or(|(known, _)| *known != group) {
                     observer = setup.observer(from.0, &group).ok().map(|observer| (group, observer));
@@ -66,7 +66,7 @@ impl StatusThread {
                 });
                 let mut partitions = Vec::from_iter(positions.elements().iter().map(|one| one.partition()));
                 partitions.sort_unstable();
-                let solved = (lag == Some(0)).then_some(why);
+                let solved = (lag == Some(0)).then_some(reason);
                 if answers.send(Measured { lag, partitions, solved, warning: retention.warning() }).is_err() {
                     return;
                 }

@@ -64,8 +64,8 @@ fn begun_stream() -> (MockCluster<'static, DefaultProducerContext>, Stream) {
 fn until_it_waits(exchange: &mut Exchange<'_>, scored: &mut Scored) -> String {
     let deadline = Instant::now() + BROKER_TIMEOUT * 2;
     while scored.0.is_empty() && Instant::now() < deadline {
-        if let Err(BatchError::RetryLater(why)) = exchange.next(scored, &mut StreamStatus::default()) {
-            return why;
+        if let Err(BatchError::RetryLater(reason)) = exchange.next(scored, &mut StreamStatus::default()) {
+            return reason;
         }
     }
     panic!("the stream did not wait, and scored {:?}", scored.0);
@@ -84,8 +84,8 @@ fn a_stream_waits_for_offsets_that_cannot_be_read_and_continues_at_them() {
         (RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNSTABLE_OFFSET_COMMIT, "an earlier transaction is still open"),
     ] {
         brokers.request_errors(RDKafkaApiKey::OffsetFetch, &[error; 100]);
-        let why = until_it_waits(&mut exchange, &mut scored);
-        assert!(why.contains(expected), "{why}");
+        let reason = until_it_waits(&mut exchange, &mut scored);
+        assert!(reason.contains(expected), "{reason}");
         brokers.clear_request_errors(RDKafkaApiKey::OffsetFetch);
     }
     let mut status = StreamStatus::default();

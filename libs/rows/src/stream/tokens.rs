@@ -62,10 +62,10 @@ impl TokenProvider {
         let mechanisms = ["sasl.mechanism", "sasl.mechanisms"].map(|name| properties.get(name));
         let is_used = mechanisms.into_iter().flatten().any(|name| name.eq_ignore_ascii_case("OAUTHBEARER"));
         if is_used && properties.contains_key(EXTENSIONS) {
-            let why = format!(
+            let reason = format!(
                 "{EXTENSIONS} is set, and Starling cannot send extensions with a token. If the brokers need them, as Confluent Cloud does, use an API key: sasl.mechanism=PLAIN with sasl.username and sasl.password"
             );
-            return Err(RowsError::Refused(why));
+            return Err(RowsError::Refused(reason));
         }
         let mut others = properties.clone();
         others.retain(|name, _| !name.starts_with(PREFIX));
@@ -115,12 +115,12 @@ impl TokenProvider {
         }
         // The parser's error may quote the token.
         let answer: TokenResponse = serde_json::from_str(&text).map_err(|_| "its response is not a token")?;
-        let lasts = answer.expires_in.map_or(LASTS, Duration::from_secs);
+        let duration = answer.expires_in.map_or(LASTS, Duration::from_secs);
         let now = Timestamp::now().to_millis().unwrap_or_default();
         Ok(OAuthToken {
             token: answer.access_token,
             principal_name: id.to_owned(),
-            lifetime_ms: now.saturating_add(i64::try_from(lasts.as_millis())?),
+            lifetime_ms: now.saturating_add(i64::try_from(duration.as_millis())?),
         })
     }
 }

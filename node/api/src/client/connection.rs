@@ -107,15 +107,15 @@ async fn has_joined_since(server: &str) -> bool {
 }
 
 pub async fn connect_with(server: &str, credentials: &UserAuth) -> Result<Channel, ClientError> {
-    let wrong = || ClientError::Local(format!("'{server}' is not HOST:GRPC_PORT"));
+    let invalid = || ClientError::Local(format!("'{server}' is not HOST:GRPC_PORT"));
     let tls_address = server.strip_prefix(HTTPS);
     let host_port = match tls_address {
         Some(rest) => host_and_port(rest, HTTPS_PORT),
         None => host_and_port(server, GRPC_PORT),
     };
-    let host_port = host_port.ok_or_else(wrong)?;
+    let host_port = host_port.ok_or_else(invalid)?;
     let endpoint = Endpoint::from_shared(format!("http://{host_port}"))
-        .map_err(|_| wrong())?
+        .map_err(|_| invalid())?
         .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .tcp_nodelay(true);
@@ -133,7 +133,7 @@ pub async fn connect_with(server: &str, credentials: &UserAuth) -> Result<Channe
         None => endpoint.connect().await,
         Some(_) => {
             let connector = tls(credentials, b"h2")?;
-            let name = ServerName::try_from(host).map_err(|_| wrong())?;
+            let name = ServerName::try_from(host).map_err(|_| invalid())?;
             let address = host_port.clone();
             let connect = move |_: Uri| {
                 let connector = connector.clone();

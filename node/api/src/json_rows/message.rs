@@ -244,7 +244,7 @@ pub fn read_message(
     };
     let rewritten = Vec::from_iter(layout.feeds.iter().zip(fed.clone()).map(rewrite));
     let request = read(&mut fed.zip(&rewritten).map(|(value, text)| parsed(text).unwrap_or(value)), true);
-    request.map_err(|why| why.strip_prefix("row 1, ").map_or_else(|| why.clone(), str::to_owned))
+    request.map_err(|reason| reason.strip_prefix("row 1, ").map_or_else(|| reason.clone(), str::to_owned))
 }
 
 #[expect(clippy::ref_option, reason = "it borrows from the list of texts")]

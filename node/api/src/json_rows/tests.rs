@@ -225,7 +225,7 @@ fn a_wrong_value_is_located_and_not_repeated() {
         let row = random.below(case.cells.len());
         let index = random.below(case.tensors.len());
         let (name, datatype, shape, _) = case.tensors[index].clone();
-        let wrong = match (datatype.as_str(), random.below(3)) {
+        let invalid = match (datatype.as_str(), random.below(3)) {
             (_, 0) => format!("[[[[\"{SECRET}\"]]]]"),
             ("BOOL", _) => SECRET.to_owned(),
             ("BYTES", _) => format!("{SECRET}.5"),
@@ -233,7 +233,7 @@ fn a_wrong_value_is_located_and_not_repeated() {
             _ => format!("\"{SECRET}x\""),
         };
         case.cells[row][index] =
-            if shape[1..].iter().all(|length| *length == 1) { wrong } else { format!("[{wrong}]") };
+            if shape[1..].iter().all(|length| *length == 1) { invalid } else { format!("[{invalid}]") };
         for (body, _) in case.bodies(&mut random) {
             let error = predict(&body, &case.schema).unwrap_err();
             assert!(

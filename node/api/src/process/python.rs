@@ -64,9 +64,9 @@ mod tests {
         assert_eq!(named(&link), Ok(link));
         let text = folder.path().join("notes");
         fs::write(&text, "no program").unwrap();
-        for wrong in [text.as_path(), folder.path(), Path::new("no-such-python"), Path::new("/no/python")] {
-            let refused = format!("'{}' is no program that can be run here", wrong.display());
-            assert_eq!(named(wrong), Err(refused));
+        for invalid in [text.as_path(), folder.path(), Path::new("no-such-python"), Path::new("/no/python")] {
+            let refused = format!("'{}' is no program that can be run here", invalid.display());
+            assert_eq!(named(invalid), Err(refused));
         }
     }
 }

@@ -182,13 +182,13 @@ pub fn decode_raw(body: Bytes, inputs: &[TensorMetadata]) -> Result<DecodedBody,
 
 /// The first dynamic axis is the batch. The size of the data determines one more dynamic axis.
 fn raw_shape(input: &TensorMetadata, body: Bytes) -> Result<(Vec<i64>, Bytes), RequestError> {
-    let wrong = |text: String| RequestError::Invalid(format!("input '{}': {text}", input.name));
+    let invalid = |text: String| RequestError::Invalid(format!("input '{}': {text}", input.name));
     if input.datatype == "BYTES" {
-        u32::try_from(body.len()).map_err(|_| wrong("is longer than 4 GiB".into()))?;
+        u32::try_from(body.len()).map_err(|_| invalid("is longer than 4 GiB".into()))?;
         return Ok((vec![1; input.shape.len()], bytes_elements::single(body).into()));
     }
     let element_bytes = DataType::from_name(&input.datatype).and_then(DataType::element_bytes);
-    let element_bytes = element_bytes.ok_or_else(|| wrong(format!("has the type {}", input.datatype)))?;
+    let element_bytes = element_bytes.ok_or_else(|| invalid(format!("has the type {}", input.datatype)))?;
     let mut shape = input.shape.clone();
     if shape.first() == Some(&-1) {
         shape[0] = 1;
@@ -199,7 +199,7 @@ fn raw_shape(input: &TensorMetadata, body: Bytes) -> Result<(Vec<i64>, Bytes), R
     match open[..] {
         [] if body.len() == known_bytes => {}
         [] => {
-            return Err(wrong(format!(
+            return Err(invalid(format!(
                 "shape {shape:?} has {known_bytes} bytes, the body has {}",
                 body.len()
             )));
@@ -208,7 +208,7 @@ fn raw_shape(input: &TensorMetadata, body: Bytes) -> Result<(Vec<i64>, Bytes), R
             shape[axis] = i64::try_from(body.len() / known_bytes).unwrap_or(i64::MAX);
         }
         _ => {
-            return Err(wrong(format!(
+            return Err(invalid(format!(
                 "its shape {:?} does not follow from {} bytes; send the shape as JSON",
                 input.shape,
                 body.len()
@@ -227,18 +227,19 @@ struct Binary {
 fn decode_input(input: InputJson, binary: &mut Binary) -> Result<(InferInputTensor, Bytes), RequestError> {
     let InputJson { name, mut datatype, shape, parameters, data } = input;
     let mut of_gaps = Vec::new();
-    let wrong = |text: String| RequestError::Invalid(format!("input '{name}': {text}"));
+    let invalid = |text: String| RequestError::Invalid(format!("input '{name}': {text}"));
     let mut parameters = parameters.unwrap_or_default();
-    let raw = match (parameters.take_size(BINARY_DATA_SIZE).map_err(wrong)?, data) {
-        (Some(_), Some(_)) => return Err(wrong("has both data and binary_data_size".into())),
+    let raw = match (parameters.take_size(BINARY_DATA_SIZE).map_err(invalid)?, data) {
+        (Some(_), Some(_)) => return Err(invalid("has both data and binary_data_size".into())),
         (None, None) if parameters.has(SHARED_MEMORY_REGION) => {
             return Err(RequestError::Unsupported(
                 Unsupported::SharedMemory.error_for(&format!("input '{name}'")).to_string(),
             ));
         }
-        (None, None) => return Err(wrong("has neither data nor binary_data_size".into())),
+        (None, None) => return Err(invalid("has neither data nor binary_data_size".into())),
         (None, Some(data)) => {
-            let contents = data.into_contents(&datatype, &shape).map_err(|error| wrong(error.to_string()))?;
+            let contents =
+                data.into_contents(&datatype, &shape).map_err(|error| invalid(error.to_string()))?;
             of_gaps =
                 gaps::parameters(&contents, DataType::from_name(&datatype).unwrap_or(contents.data_type));
             contents.data_type.name().clone_into(&mut datatype);
@@ -247,12 +248,12 @@ fn decode_input(input: InputJson, binary: &mut Binary) -> Result<(InferInputTens
         (Some(size), None) => {
             // KServe's client sends a tensor without rows in this way, with plain JSON.
             if !binary.allowed && size > 0 {
-                return Err(wrong(
+                return Err(invalid(
                     "binary_data_size needs the header Inference-Header-Content-Length".into(),
                 ));
             }
             if size > binary.rest.len() {
-                return Err(wrong(format!(
+                return Err(invalid(format!(
                     "binary_data_size is {size}, only {} bytes are left",
                     binary.rest.len()
                 )));

@@ -126,50 +126,51 @@ pub fn read(path: &Path) -> Result<Vec<ParsedManifest>, CliError> {
 
 /// Paths of artifacts are relative to `folder`.
 fn parse(text: &str, file: &Path, folder: &Path) -> Result<Vec<ParsedManifest>, CliError> {
-    let wrong = |reason: String| CliError::Local(format!("{}: {reason}", file.display()));
-    let cannot_parse = |error: &serde_saphyr::Error| wrong(in_words(error));
+    let invalid = |reason: String| CliError::Local(format!("{}: {reason}", file.display()));
+    let cannot_parse = |error: &serde_saphyr::Error| invalid(in_words(error));
     // All kinds are checked first. Otherwise a document of another kind would be reported for wrong fields.
     let mut documents = Vec::new();
     for source in split(text) {
         let document: Value = source.read().map_err(|error| cannot_parse(&error))?;
         if !document.is_null() {
-            check_kind(&document).map_err(|error| wrong(source.with_line(&error)))?;
+            check_kind(&document).map_err(|error| invalid(source.with_line(&error)))?;
             documents.push((source, document));
         }
     }
     let mut manifests = Vec::with_capacity(documents.len());
     for (source, document) in documents {
-        let wrong = |error: FieldError| wrong(source.with_line(&error));
+        let invalid = |error: FieldError| invalid(source.with_line(&error));
         let written = raw_values::texts(&source.text, &document);
         match document.get("kind").and_then(Value::as_str) {
             Some("Model") => {}
             Some("Rollout") => {
                 manifests.push(ParsedManifest::Rollout(Box::new(
-                    rollout::read(&document, &written).map_err(wrong)?,
+                    rollout::read(&document, &written).map_err(invalid)?,
                 )));
                 continue;
             }
             _ => {
-                manifests
-                    .push(ParsedManifest::Declared(raw_values::resource(document, &written).map_err(wrong)?));
+                manifests.push(ParsedManifest::Declared(
+                    raw_values::resource(document, &written).map_err(invalid)?,
+                ));
                 continue;
             }
         }
-        let mut model = model::read(&document, &written, folder).map_err(wrong)?;
+        let mut model = model::read(&document, &written, folder).map_err(invalid)?;
         let has_both = |(name, earlier): &(&str, &str)| {
             [name, earlier].iter().all(|field| !document["spec"][**field].is_null())
         };
         if let Some((name, earlier)) = RENAMED.into_iter().find(has_both) {
             let problem = format!("has both `{name}` and `{earlier}`, two names of one field; remove one");
-            return Err(wrong(FieldError::new("spec", problem)));
+            return Err(invalid(FieldError::new("spec", problem)));
         }
         for part in OF_MODELS {
-            let declared = beside(&model.name, *part, &document, &written).map_err(wrong)?;
+            let declared = beside(&model.name, *part, &document, &written).map_err(invalid)?;
             manifests.extend(declared.map(ParsedManifest::Declared));
         }
-        manifests.extend(retention_of(&model, &document).map_err(wrong)?.map(ParsedManifest::Declared));
+        manifests.extend(retention_of(&model, &document).map_err(invalid)?.map(ParsedManifest::Declared));
         for version in &model.versions {
-            let declared = remote_of(&model.name, &version.label, &document, &written).map_err(wrong)?;
+            let declared = remote_of(&model.name, &version.label, &document, &written).map_err(invalid)?;
             manifests.extend(declared.map(ParsedManifest::Declared));
         }
         let InOrder { spec } = source.read().map_err(|error| cannot_parse(&error))?;

@@ -234,14 +234,14 @@ async fn apply(
     let steps = order::steps(&declared, &stored, &captures, plans.len()).map_err(CliError::No)?;
     let unknown_lookup = lookups::unknown_lookup(server, &declared, &stored).await?;
     if args.dry_run {
-        unknown_lookup.map_or(Ok(()), |why| Err(CliError::No(why)))?;
+        unknown_lookup.map_or(Ok(()), |reason| Err(CliError::No(reason)))?;
         show_steps(server, &steps, &plans).await?;
         captured_names::warn(&mut client, &declared).await?;
         rollouts::dry_run(server, &rollouts, false).await?;
         return unknown_contacts::warn(server, &declared, &rollouts).await;
     }
     check_steps(server, &steps).await?;
-    unknown_lookup.map_or(Ok(()), |why| Err(tonic::Status::failed_precondition(why)))?;
+    unknown_lookup.map_or(Ok(()), |reason| Err(tonic::Status::failed_precondition(reason)))?;
     let earlier = EarlierDocuments::read(server, &declared).await?;
     for step in &steps {
         match step {

@@ -158,13 +158,13 @@ fn version(model: &str, label: &str, form: VersionSpec, folder: &Path) -> Parsed
     let label: VersionLabel = parse(label)?;
     let settings = form.settings();
     version_settings::check(&settings).map_err(|refused| FieldError::new("", refused.to_string()))?;
-    let wrong = |error: CliError| FieldError::new("", error.to_string());
+    let invalid = |error: CliError| FieldError::new("", error.to_string());
     let label = label.to_string();
     let path = folder.join(&form.artifact);
     match (&form.remote, form.artifact.as_os_str().is_empty()) {
         (Some(remote), true) => {
             let name = remote.as_str().map_or_else(|| name_of_remote(model, &label), str::to_owned);
-            let artifact = LocalArtifact::from_remote(&name, &form, folder).map_err(wrong)?;
+            let artifact = LocalArtifact::from_remote(&name, &form, folder).map_err(invalid)?;
             return Ok(DesiredVersion { label, artifact, settings, to_fetch: None });
         }
         (Some(_), false) => return Err(FieldError::new("", "has both `artifact` and `remote`; remove one")),
@@ -173,9 +173,9 @@ fn version(model: &str, label: &str, form: VersionSpec, folder: &Path) -> Parsed
         }
         (None, false) => {}
     }
-    let source = if path.exists() { None } else { source_in(&form.artifact).map_err(wrong)? };
+    let source = if path.exists() { None } else { source_in(&form.artifact).map_err(invalid)? };
     let Some(source) = source else {
-        let artifact = LocalArtifact::from_version(&path, &form, folder).map_err(wrong)?;
+        let artifact = LocalArtifact::from_version(&path, &form, folder).map_err(invalid)?;
         return Ok(DesiredVersion { label, artifact, settings, to_fetch: None });
     };
     let to_fetch = Some(Box::new(ToFetch { source, spec: form, folder: folder.to_owned() }));

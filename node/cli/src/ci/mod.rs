@@ -199,7 +199,7 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
     let outputs = &candidate.signature().outputs;
     let classes = candidate.model().classes();
     let measured = limits::measured_outputs(outputs, classes, args.score.as_deref());
-    let measured = measured.map_err(|why| CliError::Local(format!("--score: {why}")))?;
+    let measured = measured.map_err(|reason| CliError::Local(format!("--score: {reason}")))?;
     let score_classes = measured.score.map(|(output, _)| limits::score_classes(classes, &outputs[output]));
     let finite = Arc::new(FiniteOutputs::default());
     let inspected = finite.watch(Arc::clone(&candidate).for_replay());
@@ -289,8 +289,8 @@ fn live_version(
 ) -> Result<Option<Arc<LocalScorer>>, CliError> {
     let live = match downloaded {
         Err(CliError::Refused(status)) if may_be_new && status.code() == Code::NotFound => {
-            let why = format!("there is no live version, so nothing was compared: {}", status.message());
-            report.add(Check::informational(ANSWERS, why));
+            let reason = format!("there is no live version, so nothing was compared: {}", status.message());
+            report.add(Check::informational(ANSWERS, reason));
             return Ok(None);
         }
         downloaded => downloaded?,

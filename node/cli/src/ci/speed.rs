@@ -52,7 +52,7 @@ pub(super) async fn check(
 fn measure(models: &[Arc<LocalScorer>], rows: &[Vec<Tensor>]) -> Result<Vec<Times>, String> {
     let mut times = vec![Vec::new(); models.len()];
     let mut refusal = "there are no rows to ask, and the inputs are too large to make some up".to_owned();
-    let began = Instant::now();
+    let started = Instant::now();
     for (round, row) in rows.iter().cycle().take(WARM_UP_RUNS + RUNS_MAX).enumerate() {
         for turn in 0..models.len() {
             // None always runs after the same other one.
@@ -64,7 +64,7 @@ fn measure(models: &[Arc<LocalScorer>], rows: &[Vec<Tensor>]) -> Result<Vec<Time
                 Err(RunFailure::Rows(reason) | RunFailure::Model(reason)) => refusal = reason,
             }
         }
-        if began.elapsed() > TIME_MAX {
+        if started.elapsed() > TIME_MAX {
             break;
         }
     }

@@ -139,7 +139,7 @@ fn stream_row((node, part): &(String, Partition)) -> Vec<String> {
     let stream = part.stream.clone().unwrap_or_default();
     let partitions: Vec<String> = stream.partitions.iter().map(ToString::to_string).collect();
     // `part.why` is the reason why the last process ended. It says nothing about a process that works now.
-    let why = if part.on.is_none() { part.why.clone() } else { stream.why };
+    let reason = if part.on.is_none() { part.why.clone() } else { stream.why };
     vec![
         node.clone(),
         partitions.join(", "),
@@ -148,7 +148,7 @@ fn stream_row((node, part): &(String, Partition)) -> Vec<String> {
         HumanCount(stream.lag).to_string(),
         format!("{} ms", stream.latency_ms),
         HumanCount(stream.dead).to_string(),
-        why,
+        reason,
     ]
 }
 

@@ -119,8 +119,8 @@ async fn compare(server: &str, args: DriftArgs) -> Result<(), CliError> {
             {
                 with_earlier_period(server, default_reach(args.last), &args, periods).await.map_err(
                     |error| match error {
-                        CliError::No(why) => CliError::No(format!(
-                            "{why}, or compare with the training data with --reference FILE"
+                        CliError::No(reason) => CliError::No(format!(
+                            "{reason}, or compare with the training data with --reference FILE"
                         )),
                         other => other,
                     },
@@ -151,8 +151,8 @@ async fn with_table(
         reference::store(server, &made).await?;
     }
     match with_reference(server, Some(&made), args, periods).await {
-        Err(CliError::No(why)) if !args.no_save => {
-            output::remark(&format!("nothing is compared yet: {why}"));
+        Err(CliError::No(reason)) if !args.no_save => {
+            output::remark(&format!("nothing is compared yet: {reason}"));
             Ok(None)
         }
         found => found.map(Some),

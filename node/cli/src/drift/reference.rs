@@ -211,8 +211,8 @@ async fn add_categories(
     if inputs.iter().all(|input| input.element != Element::Bytes) {
         return Ok(());
     }
-    let warn = |why: &str| {
-        output::remark(&format!("warning: cells such as `NA` are read as they are spelled, because {why}"))
+    let warn = |reason: &str| {
+        output::remark(&format!("warning: cells such as `NA` are read as they are spelled, because {reason}"))
     };
     let found = match admin(server).await?.model_categories(version).await {
         Ok(found) => found.into_inner(),

@@ -41,7 +41,7 @@ impl JsonItems {
         loop {
             self.number += 1;
             let place = format!("{} {}", if self.form == Form::Lines { "line" } else { "item" }, self.number);
-            let unreadable = |file: &str, why: &str| CliError::Local(format!("{file}: {place}: {why}"));
+            let unreadable = |file: &str, reason: &str| CliError::Local(format!("{file}: {place}: {reason}"));
             let bytes = match self.form {
                 Form::Lines => self.line(),
                 Form::List => self.element().map(Some),

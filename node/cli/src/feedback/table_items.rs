@@ -54,7 +54,7 @@ impl TableItems {
         let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
         let source = Source::open(&selection, Arc::clone(&quarantine)).await.map_err(local)?;
         let columns: Vec<String> = source.columns().iter().map(|column| column.name().clone()).collect();
-        let fields = fields_of(&columns, map).map_err(|why| unreadable(&why))?;
+        let fields = fields_of(&columns, map).map_err(|reason| unreadable(&reason))?;
         let (read, ignored): (Vec<String>, Vec<String>) =
             columns.into_iter().partition(|column| fields.iter().any(|(name, _)| name == column));
         if !ignored.is_empty() {

@@ -217,7 +217,10 @@ fn reasons<'a>(subject: &str, metrics: impl IntoIterator<Item = &'a QualityMetri
     for metric in metrics.into_iter().filter(|metric| !metric.unknown.is_empty()) {
         by_reason.entry(&metric.unknown).or_default().push(&metric.name);
     }
-    by_reason.iter().map(|(why, names)| format!("{subject}: {} {UNKNOWN}: {why}", names.join(", "))).collect()
+    by_reason
+        .iter()
+        .map(|(reason, names)| format!("{subject}: {} {UNKNOWN}: {reason}", names.join(", ")))
+        .collect()
 }
 
 fn segments(response: &QualityResponse, shown: &[&str], is_wide: bool) -> Vec<String> {

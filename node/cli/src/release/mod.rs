@@ -125,10 +125,10 @@ impl Known {
             (None, _) => {
                 let name = &self.model.name;
                 let split = super::get::weights(weights);
-                let why = format!(
+                let reason = format!(
                     "the traffic of {name} is split ({split}); give one version all of it first, with `starling route set`"
                 );
-                return Err(Status::failed_precondition(why).into());
+                return Err(Status::failed_precondition(reason).into());
             }
         };
         Ok(self.model.versions.iter().find(|version| version.label == *label))

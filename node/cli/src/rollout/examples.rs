@@ -44,8 +44,8 @@ pub async fn run(server: &str, args: ExamplesArgs) -> Result<(), CliError> {
     let ExamplesArgs { name, version, limit, output } = args;
     let asked = ShadowExamplesRequest { name, version, limit, node_id: 0, all_nodes: true };
     let answer = admin(server).await?.shadow_examples(asked).await?.into_inner();
-    for SilentNode { node_id, why } in &answer.silent {
-        output::remark(&format!("warning: node {node_id}: {why}"));
+    for SilentNode { node_id, why: reason } in &answer.silent {
+        output::remark(&format!("warning: node {node_id}: {reason}"));
     }
     let wide = output == OutputFormat::Wide;
     let columns = if wide { WIDE_COLUMNS } else { COLUMNS };

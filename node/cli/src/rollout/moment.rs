@@ -8,16 +8,16 @@ pub(super) fn parse(text: &str) -> Result<u64, String> {
 }
 
 fn parse_at(text: &str, now_us: u64) -> Result<u64, String> {
-    let wrong = || format!("'{text}' is no moment such as 2026-11-25T14:00:00Z, '1h ago' or now");
+    let invalid = || format!("'{text}' is no moment such as 2026-11-25T14:00:00Z, '1h ago' or now");
     if text == "now" {
         return Ok(now_us);
     }
     if let Some(ago) = text.strip_suffix("ago") {
-        let millis = duration::millis(ago.trim()).map_err(|_| wrong())?;
+        let millis = duration::millis(ago.trim()).map_err(|_| invalid())?;
         return Ok(now_us.saturating_sub(millis.saturating_mul(1_000)));
     }
-    let timestamp: jiff::Timestamp = text.parse().map_err(|_| wrong())?;
-    u64::try_from(timestamp.as_microsecond()).map_err(|_| wrong())
+    let timestamp: jiff::Timestamp = text.parse().map_err(|_| invalid())?;
+    u64::try_from(timestamp.as_microsecond()).map_err(|_| invalid())
 }
 
 /// Formats a time to the second; `-` if it is 0.

@@ -143,17 +143,17 @@ fn ends_waiting(rollout: &Rollout) -> bool {
 /// Turns the state into an exit code, with the reason on stderr.
 pub fn outcome(rollout: &Rollout) -> Result<(), CliError> {
     let name = &rollout.name;
-    let why = if rollout.why.is_empty() { String::new() } else { format!(": {}", rollout.why) };
+    let reason = if rollout.why.is_empty() { String::new() } else { format!(": {}", rollout.why) };
     match (rollout.phase(), rollout.ending()) {
         (RolloutPhase::Finished, RolloutEnding::Promoted | RolloutEnding::Completed) => Ok(()),
         (RolloutPhase::Finished, ending) => {
-            Err(CliError::WentBack(format!("rollout {name} was {}{why}", words::outcome_name(ending))))
+            Err(CliError::WentBack(format!("rollout {name} was {}{reason}", words::outcome_name(ending))))
         }
         (RolloutPhase::Held, _) => Err(CliError::NeedsAPerson(format!(
-            "rollout {name} is held{why}; `starling rollout resume|promote|abort {name}` decides"
+            "rollout {name} is held{reason}; `starling rollout resume|promote|abort {name}` decides"
         ))),
         (RolloutPhase::Paused, _) => Err(CliError::NeedsAPerson(format!(
-            "rollout {name} is paused{why}; `starling rollout resume {name}` resumes it"
+            "rollout {name} is paused{reason}; `starling rollout resume {name}` resumes it"
         ))),
         (RolloutPhase::Running, _) => {
             let waits_for = rollout.next.as_ref().map(|next| next.waits_for.join(", ")).unwrap_or_default();

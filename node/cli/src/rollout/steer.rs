@@ -129,10 +129,10 @@ fn promoted(now: &Rollout, winner: &str) -> String {
 }
 
 pub(super) async fn abort(server: &str, args: AbortArgs) -> Result<(), CliError> {
-    let AbortArgs { name, why, allow_unavailable } = args;
+    let AbortArgs { name, why: reason, allow_unavailable } = args;
     let request = AbortRolloutRequest {
         name: name.clone(),
-        why,
+        why: reason,
         request_id: new_request_id(),
         expected_revision: 0,
         allow_unavailable,

@@ -26,8 +26,8 @@ pub(super) async fn answers(server: &str, args: &RunArgs) -> Result<StreamScorer
         model.check_batching(output::remark);
         ModelLocation::here(model)
     } else if args.max_batch.is_some() {
-        let why = "--max-batch is for a model that runs on this machine; the cluster batches these messages by the settings of the version";
-        return Err(CliError::Local(why.to_owned()));
+        let reason = "--max-batch is for a model that runs on this machine; the cluster batches these messages by the settings of the version";
+        return Err(CliError::Local(reason.to_owned()));
     } else {
         let uses_defaults = args.on_outage.as_deref() == Some("default");
         let on_outage = if uses_defaults { OnOutage::Default } else { OnOutage::Wait };
@@ -54,8 +54,8 @@ pub(super) async fn stream_here(server: &str, args: RunArgs) -> Result<(), CliEr
     let from = args.from.first().cloned().unwrap_or_default();
     let to = args.to.clone().unwrap_or_default();
     if args.from.len() > 1 || !args.is_plain() {
-        let why = "a stream has one topic, and all of its messages: --where, --query, --limit, --factors and --dry-run are for files";
-        return Err(CliError::Local(why.to_owned()));
+        let reason = "a stream has one topic, and all of its messages: --where, --query, --limit, --factors and --dry-run are for files";
+        return Err(CliError::Local(reason.to_owned()));
     }
     check_source(&from).map_err(|problem| CliError::Local(format!("--from {problem}")))?;
     check_target(&to).map_err(|problem| CliError::Local(format!("--to {problem}")))?;

@@ -45,31 +45,31 @@ impl StreamProgress {
 }
 
 impl Told {
-    /// `why` is what the stream waits for now; empty if it does not wait.
-    fn next(&mut self, why: &str, is_warning: bool, now: Instant) -> Option<String> {
-        if why == self.waits_for || now.saturating_duration_since(self.at) < LINES_EVERY {
+    /// `reason` is what the stream waits for now; empty if it does not wait.
+    fn next(&mut self, reason: &str, is_warning: bool, now: Instant) -> Option<String> {
+        if reason == self.waits_for || now.saturating_duration_since(self.at) < LINES_EVERY {
             return None;
         }
-        *self = Self { waits_for: why.to_owned(), at: now };
-        Some(match why {
+        *self = Self { waits_for: reason.to_owned(), at: now };
+        Some(match reason {
             "" => "goes on".to_owned(),
-            _ if is_warning => why.to_owned(),
-            _ => format!("waits, and tries again: {why}"),
+            _ if is_warning => reason.to_owned(),
+            _ => format!("waits, and tries again: {reason}"),
         })
     }
 }
 
 /// Describes the progress of a stream in one line.
 fn progress_line(report: &StreamReport, is_warning: bool) -> String {
-    let StreamReport { messages, dead, per_second, lag, latency_ms, why, .. } = report;
+    let StreamReport { messages, dead, per_second, lag, latency_ms, why: reason, .. } = report;
     let mut line = format!("{messages} messages, {per_second} per second, {lag} behind, {latency_ms} ms old");
     if *dead > 0 {
         line += &format!(", {dead} dead letters");
     }
     if is_warning {
-        line += &format!("; {why}");
-    } else if !why.is_empty() {
-        line += &format!("; waits: {why}");
+        line += &format!("; {reason}");
+    } else if !reason.is_empty() {
+        line += &format!("; waits: {reason}");
     }
     line
 }
@@ -82,7 +82,7 @@ mod tests {
     fn each_change_has_a_line_and_ten_seconds_have_one() {
         let begun = Instant::now();
         let mut told = Told { waits_for: String::new(), at: begun };
-        for (seconds, why, expected) in [
+        for (seconds, reason, expected) in [
             (1, "", None),
             (2, "no topic payments", None),
             (10, "no topic payments", Some("waits, and tries again: no topic payments")),
@@ -92,7 +92,7 @@ mod tests {
             // The problem ended before it was reported.
             (52, "", None),
         ] {
-            let line = told.next(why, false, begun + Duration::from_secs(seconds));
+            let line = told.next(reason, false, begun + Duration::from_secs(seconds));
             assert_eq!(line.as_deref(), expected, "after {seconds} s");
         }
     }

@@ -66,13 +66,14 @@ struct Upstream {
 impl LoopbackProxy {
     /// `at` is HOST:PORT of the node's pages.
     pub async fn open(at: String, credentials: &UserAuth) -> Result<Self, CliError> {
-        let wrong = |problem: &dyn std::fmt::Display| CliError::Local(format!("{at}: {problem}"));
+        let invalid = |problem: &dyn std::fmt::Display| CliError::Local(format!("{at}: {problem}"));
         let host = at.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']']).to_owned();
         let token = credentials.token.as_deref().unwrap_or_default();
         let way = Upstream {
             connector: tls(credentials, b"http/1.1")?,
-            name: ServerName::try_from(host).map_err(|error| wrong(&error))?,
-            authorization: HeaderValue::try_from(format!("Bearer {token}")).map_err(|error| wrong(&error))?,
+            name: ServerName::try_from(host).map_err(|error| invalid(&error))?,
+            authorization: HeaderValue::try_from(format!("Bearer {token}"))
+                .map_err(|error| invalid(&error))?,
             address: at,
         };
         let closed = |error: io::Error| CliError::Local(format!("no port on loopback: {error}"));

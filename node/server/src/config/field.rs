@@ -112,7 +112,7 @@ impl Field {
     /// Reads a TOML value. A value of another TOML type is refused, even if its text would be valid.
     pub(crate) fn set_toml(&self, settings: &mut Settings, value: &toml::Value) -> Result<(), String> {
         use toml::Value;
-        let wrong = || Err(format!("is {}, must be {}", describe_toml(value), self.describe()));
+        let invalid = || Err(format!("is {}, must be {}", describe_toml(value), self.describe()));
         match (self, value) {
             (Self::Flag(_), Value::Boolean(flag)) => self.set_text(settings, &flag.to_string()),
             (Self::Port(_) | Self::Integer(..) | Self::Bytes(..), Value::Integer(number)) => {
@@ -126,7 +126,7 @@ impl Field {
             (Self::List(place), Value::Array(array)) => {
                 let mut list = Vec::with_capacity(array.len());
                 for item in array {
-                    let Value::String(item) = item else { return wrong() };
+                    let Value::String(item) = item else { return invalid() };
                     list.push(item.clone());
                 }
                 *place(settings) = list;
@@ -135,15 +135,15 @@ impl Field {
             (Self::Map(place), Value::Table(table)) => {
                 let mut map = BTreeMap::new();
                 for (name, item) in table {
-                    let Value::String(item) = item else { return wrong() };
+                    let Value::String(item) = item else { return invalid() };
                     map.insert(name.clone(), item.clone());
                 }
                 *place(settings) = map;
                 Ok(())
             }
-            (Self::Flag(_) | Self::Port(_) | Self::Integer(..) | Self::Map(_), _) => wrong(),
+            (Self::Flag(_) | Self::Port(_) | Self::Integer(..) | Self::Map(_), _) => invalid(),
             (_, Value::String(text)) => self.set_text(settings, text),
-            _ => wrong(),
+            _ => invalid(),
         }
     }
 

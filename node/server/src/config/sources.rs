@@ -198,17 +198,17 @@ fn check_together(settings: &Settings) -> Result<(), ConfigError> {
     }
     // For a wildcard, the name after `*.` is checked.
     let is_name = |name: &String| ServerName::try_from(name.strip_prefix("*.").unwrap_or(name)).is_ok();
-    if let Some(wrong) = settings.tls_names.iter().find(|name| !is_name(name)) {
-        return bad("tls_names", format!("has '{wrong}', must be a name or an address without a port"));
+    if let Some(invalid) = settings.tls_names.iter().find(|name| !is_name(name)) {
+        return bad("tls_names", format!("has '{invalid}', must be a name or an address without a port"));
     }
-    if let Some(wrong) = settings.cors_origins.iter().find(|origin| !is_origin(origin)) {
+    if let Some(invalid) = settings.cors_origins.iter().find(|origin| !is_origin(origin)) {
         let form = "must be such as https://shop.example.com, without a path, a wildcard or a default port";
-        return bad("cors_origins", format!("has '{wrong}', {form}"));
+        return bad("cors_origins", format!("has '{invalid}', {form}"));
     }
-    if let Some(wrong) = settings.python_env.iter().find(|name| name.contains('=')) {
+    if let Some(invalid) = settings.python_env.iter().find(|name| name.contains('=')) {
         return bad(
             "python_env",
-            format!("has '{wrong}', must be the name of a variable, without its value"),
+            format!("has '{invalid}', must be the name of a variable, without its value"),
         );
     }
     if (1..REQUESTS_BYTES_GIVEN_MIN).contains(&settings.max_request_bytes_in_flight) {
@@ -437,7 +437,7 @@ mod tests {
         for right in ["http://localhost:3000", "https://shop.example.com", "http://[::1]:8080"] {
             assert!(is_origin(right), "{right}");
         }
-        for wrong in [
+        for invalid in [
             "*",
             "null",
             "shop.example.com",
@@ -445,7 +445,7 @@ mod tests {
             "https://a.example/",
             "https://a.example:443",
         ] {
-            assert!(!is_origin(wrong), "{wrong}");
+            assert!(!is_origin(invalid), "{invalid}");
         }
     }
 }

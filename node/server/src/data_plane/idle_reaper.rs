@@ -56,11 +56,11 @@ impl Record {
         Self { taken: 0, taken_at: now, head: None }
     }
 
-    fn judge(&mut self, context: Snapshot, patience: ClientTimeouts, now: Instant) -> Option<CloseCause> {
+    fn judge(&mut self, context: Snapshot, timeout: ClientTimeouts, now: Instant) -> Option<CloseCause> {
         if context.unsent_bytes == 0 || context.taken != self.taken {
             self.taken = context.taken;
             self.taken_at = now;
-        } else if now - self.taken_at >= patience.write_stall {
+        } else if now - self.taken_at >= timeout.write_stall {
             return Some(CloseCause::NothingTaken);
         }
         // While an answer is being sent, the head of the next request has no time limit.
@@ -69,7 +69,7 @@ impl Record {
             Some((known, since)) if known == number => (known, since),
             _ => (number, now),
         });
-        let is_slow = self.head.is_some_and(|(_, since)| now - since >= patience.slow_head);
+        let is_slow = self.head.is_some_and(|(_, since)| now - since >= timeout.slow_head);
         is_slow.then_some(CloseCause::SlowHead)
     }
 }
@@ -98,11 +98,11 @@ impl IdleReaper {
                 taken: unsent.taken(),
                 awaited_head: link.heads.awaited(),
             };
-            let mut patience = link.port.patience;
+            let mut timeout = link.port.patience;
             if unsent.budget().is_short() {
-                patience.write_stall = patience.write_stall.min(NOTHING_TAKEN_MAX_WHEN_SHORT);
+                timeout.write_stall = timeout.write_stall.min(NOTHING_TAKEN_MAX_WHEN_SHORT);
             }
-            let Some(fault) = record.judge(context, patience, now) else { return true };
+            let Some(fault) = record.judge(context, timeout, now) else { return true };
             link.port.count_closed(fault.as_str());
             let port = link.port.name;
             let peer = link.peer.address;
@@ -124,10 +124,10 @@ mod tests {
 
     /// Returns the verdict on a connection that was in these states, each after this number of seconds.
     fn judged(sights: &[(u64, Snapshot)]) -> Option<CloseCause> {
-        let began = Instant::now();
-        let mut record = Record::new(began);
+        let started = Instant::now();
+        let mut record = Record::new(started);
         sights.iter().find_map(|(seconds, context)| {
-            record.judge(*context, PATIENCE, began + Duration::from_secs(*seconds))
+            record.judge(*context, PATIENCE, started + Duration::from_secs(*seconds))
         })
     }
 

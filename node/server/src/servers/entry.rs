@@ -137,11 +137,11 @@ impl PortEntry {
         mut request: Box<Request<RequestBody>>,
         peer: &Peer,
     ) -> Response<ResponseBody> {
-        let began = Instant::now();
+        let started = Instant::now();
         let version = request.version();
         let request_id = RequestId(self.ids.for_request(request.headers()));
         let endpoint = self.endpoints.at(request.uri().path());
-        let traced = self.begin_span(&request, peer, endpoint, began);
+        let traced = self.begin_span(&request, peer, endpoint, started);
         // A span costs more than a small prediction. The errors of predictions contain the id without it.
         let is_in_span = traced.is_some()
             || tracing::enabled!(Level::DEBUG)
@@ -195,7 +195,7 @@ impl PortEntry {
         };
         let code = self.protocol.code(&response);
         self.count(endpoint, &code);
-        tracing::debug!(parent: &span, %code, elapsed_us = began.elapsed().as_micros() as u64, "answered");
+        tracing::debug!(parent: &span, %code, elapsed_us = started.elapsed().as_micros() as u64, "answered");
         let headers = response.headers_mut();
         headers.insert(REQUEST_ID, request_id.0);
         if let Some(origin) = origin {
@@ -218,7 +218,7 @@ impl PortEntry {
         request: &Request<RequestBody>,
         peer: &Peer,
         endpoint: Option<&Endpoint>,
-        began: Instant,
+        started: Instant,
     ) -> Option<Arc<OpenSpan>> {
         let work = || match (self.protocol, endpoint) {
             (PortProtocol::Grpc, Some(_)) => {
@@ -232,7 +232,7 @@ impl PortEntry {
                 is_tls: peer.is_private(),
             },
         };
-        self.tracer.as_ref()?.begin(request.headers(), began, work).map(Arc::from)
+        self.tracer.as_ref()?.begin(request.headers(), started, work).map(Arc::from)
     }
 
     /// Pages are told who looks and with which role, since they show only what that person may do.

@@ -307,13 +307,13 @@ impl InferenceService {
         &self,
         request: Request<RepositoryModelLoadRequest>,
     ) -> Result<Response<RepositoryModelLoadResponse>, Status> {
-        let patience = starling_headers::grpc_timeout(request.metadata().as_ref()).map_err(refused)?;
+        let timeout = starling_headers::grpc_timeout(request.metadata().as_ref()).map_err(refused)?;
         let models = auth(request.extensions())?.models.clone();
         let RepositoryModelLoadRequest { repository_name, model_name, parameters } = request.into_inner();
         let named = NamedModel::new(model_name, repository_name);
         models.check(&named.model)?;
         let parameter = parameters.keys().next().map(String::as_str);
-        repository::load(&self.node, &named.model, parameter, patience).await.map_err(refused)?;
+        repository::load(&self.node, &named.model, parameter, timeout).await.map_err(refused)?;
         Ok(Response::new(if named.by_kserve {
             RepositoryModelLoadResponse { model_name: named.model, is_loaded: true }
         } else {

@@ -92,8 +92,9 @@ pub async fn finish(node: &Node, departure: Departure, limit: Duration) -> Resul
     let running = node.running().map_err(|starting| starting.to_string())?;
     let cluster = running.cluster.read().await;
     let cluster = cluster.as_ref().ok_or("the node has stopped")?;
-    let patience = QUORUM_AWAITED_MIN.max(node.settings.election_timeout_max * 2);
-    let time = TimeLimit { consensus: &running.consensus, deadline: Instant::now() + limit, patience };
+    let timeout = QUORUM_AWAITED_MIN.max(node.settings.election_timeout_max * 2);
+    let time =
+        TimeLimit { consensus: &running.consensus, deadline: Instant::now() + limit, patience: timeout };
     let is_hopeless = || {
         departure == Departure::Stop
             && (custodians(running).is_empty() || !running.consensus.status().has_quorum)
@@ -182,7 +183,7 @@ impl TimeLimit<'_> {
         &self,
         step: impl Fn() -> F,
     ) -> Result<T, String> {
-        let began = Instant::now();
+        let started = Instant::now();
         let mut reason = "`shutdown_grace` is over".to_owned();
         loop {
             match tokio::time::timeout_at(self.deadline.into(), step()).await {
@@ -191,7 +192,7 @@ impl TimeLimit<'_> {
                 Ok(Err(HandoverError::Failed(why))) => reason = why,
                 Err(_) => return Err(reason),
             }
-            let is_hopeless = began.elapsed() >= self.patience && !self.consensus.status().has_quorum;
+            let is_hopeless = started.elapsed() >= self.patience && !self.consensus.status().has_quorum;
             if is_hopeless || Instant::now() + RETRY_PAUSE >= self.deadline {
                 return Err(reason);
             }

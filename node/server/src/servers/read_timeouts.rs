@@ -38,8 +38,8 @@ impl<'a> ReadLimits<'a> {
 }
 
 impl From<Duration> for ReadLimits<'_> {
-    fn from(patience: Duration) -> Self {
-        Self { patience, admission: None }
+    fn from(timeout: Duration) -> Self {
+        Self { patience: timeout, admission: None }
     }
 }
 
@@ -197,8 +197,8 @@ mod tests {
 
     #[test]
     fn a_byte_now_and_then_is_no_piece_and_who_has_sent_much_has_to_send_more() {
-        let began = Instant::now();
-        let later = |seconds| began + Duration::from_secs(seconds);
+        let started = Instant::now();
+        let later = |seconds| started + Duration::from_secs(seconds);
         let mut waiting = ReadTimer::default();
         let sent = [(0, 0), (1, 10), (1_023, 20), (1_024, 30), (160_000, 40), (165_000, 50), (170_000, 60)];
         let since = sent.map(|(bytes, seconds)| waiting.waits_since(bytes, later(seconds)));
@@ -213,9 +213,9 @@ mod tests {
         for _ in 0..3 {
             waiting.next_frame(&mut body, 0, terms).await.expect("it is there");
         }
-        let began = Instant::now();
+        let started = Instant::now();
         let outcome = waiting.next_frame(&mut body, 3, terms).await;
         assert!(matches!(outcome, Err(ReadAbort::Stalled { .. })));
-        assert!(began.elapsed() >= terms.patience);
+        assert!(started.elapsed() >= terms.patience);
     }
 }

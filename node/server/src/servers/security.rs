@@ -564,9 +564,9 @@ mod tests {
         assert_eq!(identified(&security, &clear, &shown), Err(AuthError::InTheClear));
         assert_eq!(identified(&security, &private, &[]), Err(AuthError::Nobody));
         assert_eq!(identified(&security, &private, &shown), Ok("secret admin".to_owned()));
-        let wrong = format!("Bearer {}", tokens::generate());
+        let invalid = format!("Bearer {}", tokens::generate());
         for peer in [&private, &peer("127.0.0.1:4", false)] {
-            let refused = identified(&security, peer, &[("authorization", &wrong)]);
+            let refused = identified(&security, peer, &[("authorization", &invalid)]);
             assert_eq!(refused, Err(AuthError::UnknownToken), "also where nobody would have to show one");
         }
         assert!(security.admit(&clear, &request(&[]), Role::Anyone).is_ok(), "probes have no token");

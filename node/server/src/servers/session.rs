@@ -84,13 +84,13 @@ pub fn is_there(headers: &HeaderMap) -> bool {
 /// The `Set-Cookie` header of a sealed session. An empty one signs out.
 pub fn set(sealed: &str, is_private: bool) -> String {
     let (name, secure) = if is_private { (UNDER_TLS, "; Secure") } else { (IN_THE_CLEAR, "") };
-    let lasts = if sealed.is_empty() { Duration::ZERO } else { LASTS };
-    set_cookie(name, sealed, lasts) + secure
+    let duration = if sealed.is_empty() { Duration::ZERO } else { LASTS };
+    set_cookie(name, sealed, duration) + secure
 }
 
 /// Links from other sites bring the cookie along, since with `Strict` their readers would seem signed out.
-pub fn set_cookie(name: &str, value: &str, lasts: Duration) -> String {
-    format!("{name}={value}; Path=/; Max-Age={}; HttpOnly; SameSite=Lax", lasts.as_secs())
+pub fn set_cookie(name: &str, value: &str, duration: Duration) -> String {
+    format!("{name}={value}; Path=/; Max-Age={}; HttpOnly; SameSite=Lax", duration.as_secs())
 }
 
 pub fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {

@@ -72,12 +72,12 @@ pub(super) fn request_context<'a>(
 /// Time for which the caller of a gRPC method waits.
 pub(super) fn grpc_timeout(headers: &HeaderMap) -> Result<Option<Duration>, InferError> {
     let Some(value) = text(headers, &GRPC_TIMEOUT)? else { return Ok(None) };
-    let wrong = || InferError::InvalidArgument(format!("{GRPC_TIMEOUT} '{value}' is not a gRPC timeout"));
-    let (digits, unit) = value.split_at_checked(value.len().saturating_sub(1)).ok_or_else(wrong)?;
+    let invalid = || InferError::InvalidArgument(format!("{GRPC_TIMEOUT} '{value}' is not a gRPC timeout"));
+    let (digits, unit) = value.split_at_checked(value.len().saturating_sub(1)).ok_or_else(invalid)?;
     if digits.len() > 8 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(wrong());
+        return Err(invalid());
     }
-    let number: u64 = digits.parse().map_err(|_| wrong())?;
+    let number: u64 = digits.parse().map_err(|_| invalid())?;
     let timeout = match unit {
         "H" => Duration::from_secs(number * 3_600),
         "M" => Duration::from_secs(number * 60),
@@ -85,7 +85,7 @@ pub(super) fn grpc_timeout(headers: &HeaderMap) -> Result<Option<Duration>, Infe
         "m" => Duration::from_millis(number),
         "u" => Duration::from_micros(number),
         "n" => Duration::from_nanos(number),
-        _ => return Err(wrong()),
+        _ => return Err(invalid()),
     };
     Ok(Some(timeout))
 }
@@ -228,9 +228,9 @@ mod tests {
         assert_eq!(read("100m").unwrap(), Some(Duration::from_millis(100)));
         assert_eq!(read("7u").unwrap(), Some(Duration::from_micros(7)));
         assert_eq!(read("99999999H").unwrap(), Some(Duration::from_secs(359_999_996_400)));
-        for wrong in ["", "S", "123456789S", "1x", "-1S", "1ü"] {
-            let outcome = headers_or_none(wrong).map(|headers| grpc_timeout(&headers));
-            assert!(outcome.is_none_or(|outcome| outcome.is_err()), "{wrong}");
+        for invalid in ["", "S", "123456789S", "1x", "-1S", "1ü"] {
+            let outcome = headers_or_none(invalid).map(|headers| grpc_timeout(&headers));
+            assert!(outcome.is_none_or(|outcome| outcome.is_err()), "{invalid}");
         }
     }
 

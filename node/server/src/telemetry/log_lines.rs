@@ -86,10 +86,10 @@ impl Lines {
 
     fn write_piece(&mut self, out: BorrowedFd<'_>, piece: &[u8]) -> io::Result<usize> {
         let is_patient = self.held_up.is_none_or(|at| at.elapsed() > PATIENT_AGAIN_AFTER);
-        let patience = if is_patient { PATIENCE } else { Duration::ZERO };
-        let patience = Timespec { tv_sec: 0, tv_nsec: i64::from(patience.subsec_nanos()) };
+        let timeout = if is_patient { PATIENCE } else { Duration::ZERO };
+        let timeout = Timespec { tv_sec: 0, tv_nsec: i64::from(timeout.subsec_nanos()) };
         let has_room = rustix::io::retry_on_intr(|| {
-            poll(&mut [PollFd::from_borrowed_fd(out, PollFlags::OUT)], Some(&patience))
+            poll(&mut [PollFd::from_borrowed_fd(out, PollFlags::OUT)], Some(&timeout))
         })?;
         if has_room == 0 {
             if is_patient {

@@ -76,13 +76,13 @@ impl ModelHistory {
         model: &Model,
         kind: &str,
         mut before_index: u64,
-        began: Instant,
+        started: Instant,
         wanted: impl Fn(&Self) -> usize,
     ) -> Result<u64, Status> {
         let mut newest = 0;
         loop {
             let count = wanted(self);
-            let left = SEARCH_MAX.saturating_sub(began.elapsed());
+            let left = SEARCH_MAX.saturating_sub(started.elapsed());
             if count == 0 || left.is_zero() {
                 return Ok(newest);
             }
@@ -158,18 +158,18 @@ pub(super) async fn gather(api: &AdminApi, model: &Model) -> Result<Arc<ModelHis
         None => BTreeMap::new(),
     };
     let mut past = ModelHistory { pushes, ..ModelHistory::default() };
-    let began = Instant::now();
+    let started = Instant::now();
     let until_weights = |past: &ModelHistory| {
         let splits = past.changes.iter().filter(|change| !change.is_rollout_step).count();
         if splits < SPLITS_WANTED && past.changes.len() < CHANGES_MAX { EVENTS } else { 0 }
     };
     // The epoch of a route is the log index of its last change.
-    let newest = past.search(api, model, "", epoch + 1, began, until_weights).await?;
+    let newest = past.search(api, model, "", epoch + 1, started, until_weights).await?;
     let until_pushes = |past: &ModelHistory| {
         let is_missing = |version: &&Version| !past.pushes.contains_key(&version.ordinal);
         model.versions.iter().filter(is_missing).count()
     };
-    past.search(api, model, PUSHED, 0, began, until_pushes).await?;
+    past.search(api, model, PUSHED, 0, started, until_pushes).await?;
     let past = Arc::new(past);
     // The history of this node may be a moment behind its state.
     if newest >= epoch {

@@ -243,8 +243,8 @@ fn question(model: &str, fields: &Fields) -> Result<SetRouteRequest, Status> {
                 continue;
             }
             "epoch" => {
-                let wrong = |_| Status::invalid_argument(format!("epoch: '{value}' is no whole number"));
-                question.expected_epoch = value.parse().map_err(wrong)?;
+                let invalid = |_| Status::invalid_argument(format!("epoch: '{value}' is no whole number"));
+                question.expected_epoch = value.parse().map_err(invalid)?;
                 continue;
             }
             "force" => {
@@ -486,8 +486,8 @@ mod tests {
         };
         assert_eq!(read(&fields).unwrap(), expected);
         assert!(read(&[("other", "")]).unwrap().weights.is_empty());
-        for wrong in [("weight.v4", "much"), ("other", "v7"), ("epoch", "new")] {
-            assert!(read(&[wrong]).is_err(), "{wrong:?}");
+        for invalid in [("weight.v4", "much"), ("other", "v7"), ("epoch", "new")] {
+            assert!(read(&[invalid]).is_err(), "{invalid:?}");
         }
     }
 }

@@ -245,10 +245,10 @@ pub(super) fn request(inputs: &[Tensor], fields: &Fields) -> Result<(ModelInferR
     let mut parts = Vec::with_capacity(inputs.len());
     for tensor in inputs.iter().filter(|input| input.datatype != FILE) {
         let Tensor { name, datatype, .. } = tensor;
-        let wrong = |why: String| format!("{name}: {why}");
-        let Some(data) = typed(tensor, sent(fields, tensor)).map_err(wrong)? else { continue };
+        let invalid = |reason: String| format!("{name}: {reason}");
+        let Some(data) = typed(tensor, sent(fields, tensor)).map_err(invalid)? else { continue };
         let list: Vec<Value> =
-            python_json::from_slice(data.as_bytes()).map_err(|error| wrong(error.to_string()))?;
+            python_json::from_slice(data.as_bytes()).map_err(|error| invalid(error.to_string()))?;
         // Nested lists say the shape.
         let written = (!list.iter().any(Value::is_array)).then(|| shape(tensor, list.len()));
         let value = Value::Array(list);
@@ -256,9 +256,9 @@ pub(super) fn request(inputs: &[Tensor], fields: &Fields) -> Result<(ModelInferR
             Some(shape) => nested_json::as_written(value, datatype, shape),
             None => nested_json::from_json(value, datatype, &tensor.shape),
         };
-        let RawTensor { shape, contents } = read.map_err(|error| wrong(error.to_string()))?;
+        let RawTensor { shape, contents } = read.map_err(|error| invalid(error.to_string()))?;
         if contents.data_type.name() != datatype || !contents.missing.is_empty() {
-            return Err(wrong(NULL_REFUSED.to_owned()));
+            return Err(invalid(NULL_REFUSED.to_owned()));
         }
         let written = written.map(|shape| format!(r#""shape":{shape:?},"#)).unwrap_or_default();
         let named = json!(name);
@@ -311,7 +311,7 @@ fn said(answer: &ModelInferResponse) -> Result<TrialOutput, String> {
     let output = |(output, raw): (&InferOutputTensor, &Bytes)| {
         let count = output.shape.iter().product();
         let values = nested_json::to_json_with_names(raw, &output.datatype, &[count]);
-        let values = values.map_err(|why| format!("output '{}': {why}", output.name))?;
+        let values = values.map_err(|reason| format!("output '{}': {reason}", output.name))?;
         let values = values.as_array().map_or(&[][..], Vec::as_slice);
         let mut shown: Vec<String> = values.iter().take(ELEMENTS_SHOWN_MAX).map(text).collect();
         if values.len() > ELEMENTS_SHOWN_MAX {
@@ -350,11 +350,11 @@ fn row(answer: &TrialResponse, names: &[&str], view: &PageContext) -> Markup {
     let took = latency(answer.took.as_micros() as f64);
     let said = match &answer.said {
         Ok(said) => said,
-        Err(why) => {
+        Err(reason) => {
             return html! {
                 tr {
                     th scope="row" { (parts::name(&answer.version)) }
-                    td.long colspan=(names.len().max(1)) { (state(Tone::Wrong, "failed")) " " (why) }
+                    td.long colspan=(names.len().max(1)) { (state(Tone::Wrong, "failed")) " " (reason) }
                     td.num { (took) }
                     td.num.wide.none { "–" }
                 }
@@ -423,10 +423,10 @@ pub(crate) async fn submit(
             for version in asked(&model, &fields) {
                 let model_name = name.clone();
                 let model_version = version.clone();
-                let began = Instant::now();
+                let started = Instant::now();
                 let request = ModelInferRequest { model_name, model_version, ..request.clone() };
                 let answer = servers::try_out(&node, extensions.clone(), request).await;
-                let took = began.elapsed();
+                let took = started.elapsed();
                 let answer = answer.map_err(|status| status.message().to_owned());
                 answers.push(TrialResponse { version, took, said: answer.and_then(|answer| said(&answer)) });
             }
@@ -435,7 +435,7 @@ pub(crate) async fn submit(
                 div.after { (command(&shown)) }
             }
         }
-        Err(wrong) => html! { p.wrong.long { (wrong) } },
+        Err(invalid) => html! { p.wrong.long { (invalid) } },
     };
     Ok(layout::page(&visit.view, &name, false, &show(&model, inputs, &fields, &answers, &visit.view)))
 }

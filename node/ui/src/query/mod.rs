@@ -190,9 +190,9 @@ pub(super) async fn page(visit: PageRequest, headers: HeaderMap) -> Page {
             (true, _) => QueryState::Nothing,
             (false, false) => QueryState::Elsewhere,
             (false, true) => {
-                let began = Instant::now();
+                let started = Instant::now();
                 let answer = run(api, sql).await;
-                QueryState::Answered(answer, began.elapsed())
+                QueryState::Answered(answer, started.elapsed())
             }
         }
     };

@@ -24,8 +24,8 @@ impl CredentialFiles {
     /// Properties with a mistake are no change: the stream goes on with those that it has.
     pub fn have_changed(&mut self) -> bool {
         let now = read(self.properties.as_deref());
-        if let (Err(why), false) = (&now, self.has_warned) {
-            crate::log(&format!("the stream keeps its earlier Kafka properties: {why}"));
+        if let (Err(reason), false) = (&now, self.has_warned) {
+            crate::log(&format!("the stream keeps its earlier Kafka properties: {reason}"));
         }
         self.has_warned = now.is_err();
         now.is_ok_and(|now| Some(now) != self.contents)

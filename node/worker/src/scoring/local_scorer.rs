@@ -278,21 +278,21 @@ fn open(
     if !file.exists() {
         return Err(ScoringError::Setup(format!("{name}: there is no such file")));
     }
-    let wrong = |reason: String| ScoringError::Setup(format!("{name}: {reason}"));
+    let invalid = |reason: String| ScoringError::Setup(format!("{name}: {reason}"));
     let runtime = EngineContext::find_and_load().map_err(ScoringError::setup)?;
     let device = runtime_options.devices.first().copied().unwrap_or(Device::Cpu);
     let (path, unpacked) =
-        if file.is_file() && bundle::is_bundle(&file).map_err(|error| wrong(error.to_string()))? {
-            let folder = tempfile::tempdir().map_err(|error| wrong(error.to_string()))?;
+        if file.is_file() && bundle::is_bundle(&file).map_err(|error| invalid(error.to_string()))? {
+            let folder = tempfile::tempdir().map_err(|error| invalid(error.to_string()))?;
             let model = folder.path().join("model");
-            std::fs::create_dir(&model).map_err(|error| wrong(error.to_string()))?;
-            bundle::unpack(&file, &model).map_err(|error| wrong(error.to_string()))?;
+            std::fs::create_dir(&model).map_err(|error| invalid(error.to_string()))?;
+            bundle::unpack(&file, &model).map_err(|error| invalid(error.to_string()))?;
             (model, Some(folder))
         } else {
             (file, downloaded)
         };
     let kind = ModelKind::running(&path, runtime_options.registered.as_deref(), true)
-        .map_err(|error| wrong(error.to_string()))?;
+        .map_err(|error| invalid(error.to_string()))?;
     if kind.needs_python() && !may_be_code {
         return Err(ScoringError::Setup(format!(
             "{name} is a Python model: its code would run here, with all your rights. --trust-code lets it"
@@ -307,7 +307,7 @@ fn open(
         _ => runtime,
     };
     let model = LocalModel::open_with_max_batch(&runtime, &path, device, threads, max_batch)
-        .map_err(|error| wrong(error.to_string()))?;
+        .map_err(|error| invalid(error.to_string()))?;
     let signature = model.signature();
     let native = signature.native();
     let input = |declared: ColumnSpec| {

@@ -354,7 +354,7 @@ mod tests {
                 for (row, place) in table.places.iter().enumerate() {
                     let text = &texts[*place];
                     let (expected, kept) =
-                        alone(text, &schema, &options).unwrap_or_else(|why| panic!("{why}: {text}"));
+                        alone(text, &schema, &options).unwrap_or_else(|reason| panic!("{reason}: {text}"));
                     assert_eq!(
                         (&table.request(row..row + 1), table.kept(row).values),
                         (&expected, kept.values),

@@ -78,7 +78,7 @@ async fn until_answered(
 ) -> Result<(), CallError> {
     let mut open = Vec::from_iter(0..count);
     loop {
-        let (left, why) = attempt(&open).await?;
+        let (left, reason) = attempt(&open).await?;
         if left.is_empty() {
             return Ok(());
         }
@@ -86,7 +86,7 @@ async fn until_answered(
             retries = Retries { patience: retries.patience, ..Retries::new() };
             sleep(RETRY_DELAY_MIN).await;
         } else if !retries.wait().await {
-            return Err(CallError::Refused(why));
+            return Err(CallError::Refused(reason));
         }
         open = left;
     }
@@ -127,14 +127,14 @@ fn attempt_of(answer: ModelStreamInferResponse) -> Attempt {
 
 /// Derives each message's outcome from the status of a call. `is_of_one` says that the call had a single message.
 fn attempt_of_call(status: &Status, has_answers: bool, is_of_one: bool) -> Result<Attempt, CallError> {
-    let why = status.message().to_owned();
+    let reason = status.message().to_owned();
     match status.code() {
         // A status with a source was made by this side's transport.
-        _ if has_answers || status.source().is_some() => Err(CallError::Broken(why)),
-        Code::PermissionDenied | Code::Unauthenticated => Err(CallError::Refused(why)),
-        code if is_retried(code) => Ok(Err(why)),
-        code if is_of_one || code == Code::InvalidArgument => Ok(Ok(Err(why))),
-        _ => Err(CallError::Broken(why)),
+        _ if has_answers || status.source().is_some() => Err(CallError::Broken(reason)),
+        Code::PermissionDenied | Code::Unauthenticated => Err(CallError::Refused(reason)),
+        code if is_retried(code) => Ok(Err(reason)),
+        code if is_of_one || code == Code::InvalidArgument => Ok(Ok(Err(reason))),
+        _ => Err(CallError::Broken(reason)),
     }
 }
 
@@ -152,17 +152,17 @@ pub(super) async fn answer_requests(
         until_answered(count, Retries::new(), async |open: &[usize]| {
             let attempts = infer(connection, open.iter().map(|at| requests[*at].clone()).collect()).await?;
             let mut left = Vec::new();
-            let mut why = String::new();
+            let mut reason = String::new();
             for (at, attempt) in open.iter().zip(attempts) {
                 match attempt {
                     Ok(answer) => answers[*at] = Some(answer),
                     Err(refusal) => {
                         _ = left.push(*at);
-                        why = refusal;
+                        reason = refusal;
                     }
                 }
             }
-            Ok((left, why))
+            Ok((left, reason))
         })
         .await?;
     }
@@ -230,7 +230,7 @@ pub(super) async fn answer_rows(
         let call = InferRowsRequest { request, keys: open.iter().map(|at| keys[*at].clone()).collect() };
         // A node leaves out the rows beyond the rate limit of a token.
         let mut left = Vec::from_iter(open.iter().copied().map(Some));
-        let mut why = "the rate limit is reached".to_owned();
+        let mut reason = "the rate limit is reached".to_owned();
         let mut has_answers = false;
         let called = async {
             let mut responses = client(connection).infer_rows(call).await?.into_inner();
@@ -246,7 +246,7 @@ pub(super) async fn answer_rows(
                             rows.ok_or_else(|| Status::internal("the node has answered a row twice"))?;
                         take(RowAnswers { rows, result, decisions, defaults });
                     }
-                    Err(refusal) => why = refusal,
+                    Err(refusal) => reason = refusal,
                 }
             }
             Ok::<_, Status>(())
@@ -257,10 +257,10 @@ pub(super) async fn answer_rows(
                     let rows = left.drain(..).flatten().collect();
                     take(RowAnswers { rows, result, decisions: Vec::new(), defaults: Vec::new() });
                 }
-                Err(refusal) => why = refusal,
+                Err(refusal) => reason = refusal,
             }
         }
-        Ok((left.into_iter().flatten().collect(), why))
+        Ok((left.into_iter().flatten().collect(), reason))
     })
     .await
 }

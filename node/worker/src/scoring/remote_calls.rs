@@ -41,7 +41,7 @@ pub(crate) fn prepare(
     let node = ThroughNode { server, client: Arc::default(), model, remote: String::new() };
     runtime.use_remote_services(Arc::new(node.clone()));
     let remote =
-        RemoteLink::from_version(&runtime, folder).map_err(|why| ScoringError::Setup(why.into()))?.name;
+        RemoteLink::from_version(&runtime, folder).map_err(|reason| ScoringError::Setup(reason.into()))?.name;
     match (ThroughNode { remote, ..node }).check() {
         Ok(()) => Ok(runtime),
         Err(status) if status.code() == Code::FailedPrecondition => {
@@ -67,13 +67,13 @@ impl ThroughNode {
             expected,
             outputs,
         };
-        let began = Instant::now();
+        let started = Instant::now();
         let mut backoff = Backoff::new(PAUSES[0], PAUSES[1]);
         loop {
             match client.call_remote(request.clone()).await {
                 Err(status)
                     if matches!(status.code(), Code::ResourceExhausted | Code::Unavailable)
-                        && began.elapsed() < PATIENCE =>
+                        && started.elapsed() < PATIENCE =>
                 {
                     tokio::time::sleep(backoff.next_wait()).await;
                 }

@@ -28,10 +28,14 @@ pub async fn run(
             let per_second = ((status.messages - before) as f64 / seconds) as u64;
             before = status.messages;
             at = Instant::now();
-            let StreamStatus { messages, dead, lag, latency_ms, ref partitions, ref why, .. } = *status;
+            let StreamStatus { messages, dead, lag, latency_ms, ref partitions, why: ref reason, .. } =
+                *status;
             let partitions = partitions.clone();
-            let why = why.clone();
-            report(StreamReport { messages, dead, per_second, lag, latency_ms, partitions, why }, status);
+            let reason = reason.clone();
+            report(
+                StreamReport { messages, dead, per_second, lag, latency_ms, partitions, why: reason },
+                status,
+            );
         };
         let parts = RowParts { part: scorer.row_path.clone(), keep: scorer.options.keep.clone() };
         let parts = (scorer.values == Values::Json).then_some(&parts);
@@ -55,7 +59,8 @@ pub fn start(text: Option<&str>) -> Start {
 /// Reads and checks a file with Kafka and registry properties. Returns no properties without a file.
 pub fn properties(file: Option<&Path>) -> Result<BTreeMap<String, String>, ScoringError> {
     let Some(file) = file else { return Ok(BTreeMap::new()) };
-    let wrong = |why: &dyn std::fmt::Display| ScoringError::Setup(format!("{}: {why}", file.display()));
-    let text = std::fs::read_to_string(file).map_err(|error| wrong(&error))?;
-    parse_properties(&text).map_err(|error| wrong(&error))
+    let invalid =
+        |reason: &dyn std::fmt::Display| ScoringError::Setup(format!("{}: {reason}", file.display()));
+    let text = std::fs::read_to_string(file).map_err(|error| invalid(&error))?;
+    parse_properties(&text).map_err(|error| invalid(&error))
 }

@@ -66,7 +66,7 @@ pub(super) fn write(
         }
         Ok((Form::Protocol, answer)) => Some(in_protocol(&answer)),
         Ok((Form::Tensors, answer)) => Some(in_tensors(&answer)),
-        Err(why) => Some(Outgoing::Refused(why)),
+        Err(reason) => Some(Outgoing::Refused(reason)),
     };
     // `None` stands for a row.
     let others: Vec<Option<Outgoing>> = forms.into_iter().zip(answers).map(&mut finish).collect();
@@ -88,7 +88,7 @@ fn write_alike(rows: &[Row]) -> Vec<Result<Vec<u8>, String>> {
     let outputs = table_request::outputs(joined(rows));
     match outputs.and_then(|outputs| messages::write(&rows[0].0.names, kept, &outputs)) {
         Ok(answers) => answers.into_iter().map(Ok).collect(),
-        Err(why) if rows.len() == 1 => vec![Err(why)],
+        Err(reason) if rows.len() == 1 => vec![Err(reason)],
         // An odd answer must not spoil the others.
         Err(_) => rows.chunks(1).flat_map(write_alike).collect(),
     }
@@ -125,7 +125,7 @@ fn as_outputs(response: ModelInferResponse) -> Outgoing {
         Ok(tensors) => {
             Outgoing::Outputs(RowOutputs { version, tensors, rows: 1, ranks: Arc::default(), headers })
         }
-        Err(why) => Outgoing::Refused(why),
+        Err(reason) => Outgoing::Refused(reason),
     }
 }
 
@@ -148,7 +148,7 @@ fn in_tensors(answer: &ModelInferResponse) -> Outgoing {
 fn outgoing(value: Result<Vec<u8>, String>, headers: Vec<(&'static str, String)>) -> Outgoing {
     match value {
         Ok(value) => Outgoing::Message(value, headers),
-        Err(why) => Outgoing::Refused(why),
+        Err(reason) => Outgoing::Refused(reason),
     }
 }
 
@@ -231,7 +231,7 @@ mod tests {
                 Outgoing::Message(value, headers) => {
                     format!("{}: {}", headers[0].1, String::from_utf8_lossy(&value))
                 }
-                Outgoing::Refused(why) => why.chars().take(20).collect(),
+                Outgoing::Refused(reason) => reason.chars().take(20).collect(),
                 Outgoing::Deletion | Outgoing::TooLarge | Outgoing::Outputs(_) => String::new(),
             });
         assert_eq!(

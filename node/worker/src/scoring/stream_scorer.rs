@@ -117,7 +117,7 @@ impl MessageScorer for StreamScorer {
                     Ok(())
                 }
                 Ok(None) => Err(Outgoing::Deletion),
-                Err(why) => Err(Outgoing::Refused(why)),
+                Err(reason) => Err(Outgoing::Refused(reason)),
             })
             .collect();
         let mut answers = self.score_all(&rows)?.into_iter();
@@ -160,21 +160,21 @@ impl StreamScorer {
             if let ModelLocation::Cluster(cluster) = &mut self.model {
                 self.runtime.block_on(cluster.begin_group());
             }
-            let why = match (self.score_in_parts(incoming), &mut self.model) {
-                (Err(CallError::Refused(why)), _) => return Err(why),
-                (Err(CallError::Broken(why)), _) => why,
+            let reason = match (self.score_in_parts(incoming), &mut self.model) {
+                (Err(CallError::Refused(reason)), _) => return Err(reason),
+                (Err(CallError::Broken(reason)), _) => reason,
                 (Ok(answers), ModelLocation::Here(_)) => return self.with_ranks(answers),
                 (Ok(answers), ModelLocation::Cluster(cluster)) => {
                     let has_refusals = answers.iter().any(|answer| matches!(answer, Outgoing::Refused(_)));
                     match self.runtime.block_on(cluster.is_outdated(has_refusals)) {
                         Ok(false) => return self.with_ranks(answers),
                         Ok(true) => "the model's inputs keep changing".to_owned(),
-                        Err(why) => why,
+                        Err(reason) => reason,
                     }
                 }
             };
             if !self.runtime.block_on(retries.wait()) {
-                return Err(why);
+                return Err(reason);
             }
         }
     }
@@ -220,7 +220,7 @@ impl StreamScorer {
         for (place, message) in incoming.iter().enumerate() {
             match self.read(&mut reader, place, message) {
                 Ok(single) => singles.extend(single.map(|(request, form)| Single { place, request, form })),
-                Err(why) => results[place] = Some(Outgoing::Refused(why)),
+                Err(reason) => results[place] = Some(Outgoing::Refused(reason)),
             }
         }
         for table in reader.into_tables() {

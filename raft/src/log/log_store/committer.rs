@@ -69,8 +69,8 @@ impl LogOperation {
         matches!(self, Self::Truncate { .. } | Self::Close { .. })
     }
 
-    fn fail(self, why: &str) {
-        let error = || io::Error::other(format!("the log has stopped: {why}"));
+    fn fail(self, reason: &str) {
+        let error = || io::Error::other(format!("the log has stopped: {reason}"));
         match self {
             Self::Append { callback, .. } => callback.io_completed(Err(error())),
             Self::SaveVote { done, .. }
@@ -418,15 +418,15 @@ impl<D: Disk> Committer<D> {
     }
 
     /// Reports that the log has failed, and refuses every operation from now on.
-    fn stop_for_good(mut self, why: &str) {
-        tracing::error!(%why, "the Raft log has failed; this process must end");
-        self.known.tail().stopped = Some(why.to_owned());
-        self.fatal.send_replace(Some(why.to_owned()));
+    fn stop_for_good(mut self, reason: &str) {
+        tracing::error!(why = %reason, "the Raft log has failed; this process must end");
+        self.known.tail().stopped = Some(reason.to_owned());
+        self.fatal.send_replace(Some(reason.to_owned()));
         for queued in self.group.drain(..).chain(self.held_over.take()) {
-            queued.operation.fail(why);
+            queued.operation.fail(reason);
         }
         while let Ok(queued) = self.queue.recv() {
-            queued.operation.fail(why);
+            queued.operation.fail(reason);
         }
     }
 }

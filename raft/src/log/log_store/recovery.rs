@@ -114,9 +114,9 @@ impl FoundLog {
 
 fn what_is_lost(found: &FoundLog, recorded: Option<&HighWater>) -> Option<String> {
     let Some(promised) = recorded else {
-        let why =
+        let reason =
             "its high-water file is missing or cannot be read, so nothing shows that all of it is there";
-        return (!found.is_empty()).then(|| why.to_owned());
+        return (!found.is_empty()).then(|| reason.to_owned());
     };
     if promised.marker.is_some() && promised.marker != found.meta.marker {
         return Some("it no longer says which cluster it belongs to".to_owned());

@@ -72,7 +72,7 @@ impl Tail {
     /// Fails if the log has stopped.
     pub(super) fn check_running(&self) -> io::Result<()> {
         match &self.stopped {
-            Some(why) => Err(io::Error::other(format!("the log has stopped: {why}"))),
+            Some(reason) => Err(io::Error::other(format!("the log has stopped: {reason}"))),
             None => Ok(()),
         }
     }

@@ -33,11 +33,11 @@ fn decision(cluster: &TestState, bucket: u32) -> Decision {
 fn why_not(ledger: &StateLedger, decision: Decision) -> String {
     match ledger.credit_to(&decision, None, None) {
         Err(
-            NoCredit::NotInExperiment(why)
-            | NoCredit::Unknown(why)
-            | NoCredit::Late(why)
-            | NoCredit::NoSuchMetric(why),
-        ) => why,
+            NoCredit::NotInExperiment(reason)
+            | NoCredit::Unknown(reason)
+            | NoCredit::Late(reason)
+            | NoCredit::NoSuchMetric(reason),
+        ) => reason,
         Ok(credit) => panic!("it is credited: {credit:?}"),
     }
 }
@@ -137,8 +137,8 @@ fn a_metric_by_name_is_credited_to_the_guardrail_that_looks_at_it() {
     assert_eq!(seconds.metric, 2);
     assert!(seconds.rule.reward(&RewardInput::Number(12.0)).is_ok());
     assert!(seconds.rule.reward(&RewardInput::Number(61.0)).is_err());
-    let Err(NoCredit::NoSuchMetric(why)) = of("clicks") else { panic!("nobody looks at clicks") };
-    assert_eq!(why, "metric 'clicks' is none of those that rollout 'ab' names: basket, seconds");
+    let Err(NoCredit::NoSuchMetric(reason)) = of("clicks") else { panic!("nobody looks at clicks") };
+    assert_eq!(reason, "metric 'clicks' is none of those that rollout 'ab' names: basket, seconds");
 }
 
 /// Changes the weights of two arms until none of the first epochs is known.

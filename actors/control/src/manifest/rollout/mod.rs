@@ -170,8 +170,8 @@ fn webhook(form: Notify) -> Parsed<String> {
         Notify::Otherwise(Text(name)) => {
             // The text may be the address of a webhook, which is secret, so the error does not repeat it.
             let name: Result<ResourceName, _> = name.parse();
-            let wrong = |_| FieldError::new("", "must be the name of a contact, or { webhook: URL }");
-            name.map(|name| format!("{CONTACT}{name}")).map_err(wrong)
+            let invalid = |_| FieldError::new("", "must be the name of a contact, or { webhook: URL }");
+            name.map(|name| format!("{CONTACT}{name}")).map_err(invalid)
         }
         Notify::Object { webhook: Text(url) } => {
             if url.starts_with("http://") || url.starts_with("https://") {

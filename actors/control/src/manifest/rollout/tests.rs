@@ -607,11 +607,11 @@ fn mistakes_are_named_with_the_path_and_what_would_be_right() {
             "spec.strategy.bandit.policy.ucb1.floor: is not known here: nothing is to be said here",
         ),
     ];
-    let wrong: Vec<String> = cases
+    let invalid: Vec<String> = cases
         .iter()
         .map(|(spec, expected)| (refusal(spec), *expected))
         .filter(|(said, expected)| said != expected)
         .map(|(said, expected)| format!("said     {said}\nexpected {expected}"))
         .collect();
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(invalid.is_empty(), "{}", invalid.join("\n"));
 }

@@ -31,11 +31,11 @@ pub(super) fn defer(input: &PlanInput<'_>, decided: Decided) -> Decided {
     if nothing_answers || absent.iter().all(|(_, availability)| **availability == Availability::InPlace) {
         return decided;
     }
-    let why = format!("{}; the rollback waits for {}", step.why, loads.join(" and "));
+    let reason = format!("{}; the rollback waits for {}", step.why, loads.join(" and "));
     match input.rollout.phase {
         RolloutPhase::Running => {
-            let what = format!("a person is asked: {why}");
-            Decided::doing(RolloutCommand::Hold { step: StepHeader { why, ..step.clone() } }, what)
+            let what = format!("a person is asked: {reason}");
+            Decided::doing(RolloutCommand::Hold { step: StepHeader { why: reason, ..step.clone() } }, what)
         }
         _ => Decided::waiting(decided.next.what, loads),
     }
@@ -44,7 +44,7 @@ pub(super) fn defer(input: &PlanInput<'_>, decided: Decided) -> Decided {
 fn load_of(input: &PlanInput<'_>, version: Ordinal, availability: &Availability) -> String {
     let label = input.label(version);
     match availability {
-        Availability::Lost(why) => format!("a node to load {label} ({why})"),
+        Availability::Lost(reason) => format!("a node to load {label} ({reason})"),
         _ => format!("a node to load {label}"),
     }
 }

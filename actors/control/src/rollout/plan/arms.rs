@@ -55,9 +55,9 @@ pub(super) fn decide_experiment(
     let evidence = || experiment_evidence(experiment, look, input.measures);
     let mismatch = matches!(look.outcome.recommendation, Recommendation::SampleRatioMismatch { .. });
     if mismatch {
-        let why = format!("{}: no comparison of arms can be believed", look.outcome.recommendation);
-        let what = format!("a person is asked: {why}");
-        let step = input.step(why, sample_ratio_evidence(look, input.measures));
+        let reason = format!("{}: no comparison of arms can be believed", look.outcome.recommendation);
+        let what = format!("a person is asked: {reason}");
+        let step = input.step(reason, sample_ratio_evidence(look, input.measures));
         return Decided::doing(RolloutCommand::Hold { step }, what);
     }
 
@@ -70,34 +70,34 @@ pub(super) fn decide_experiment(
         let mut open = open_gates(input, &of_winner);
         open.extend(first_answer(input, winner));
         open.extend(input.unreported());
-        let why =
+        let reason =
             format!("{label} is better than {}: {}", input.label(rollout.stable()), advantage(look, winner));
         if open.is_empty() && experiment.decide_automatically {
             let mut evidence = evidence();
             evidence.extend(evidence_of(&of_winner));
-            let step = input.step(why.clone(), evidence);
+            let step = input.step(reason.clone(), evidence);
             let command = RolloutCommand::Conclude { step, winner: Some(winner) };
-            return Decided::doing(command, format!("{label} is promoted: {why}"));
+            return Decided::doing(command, format!("{label} is promoted: {reason}"));
         }
         if open.is_empty() {
             let name = &rollout.name;
-            needs_person = Some(winner_found(input, &label, &why));
-            recommended = Some(why);
+            needs_person = Some(winner_found(input, &label, &reason));
+            recommended = Some(reason);
             waits_for.push(format!("a person: `starling rollout promote {name} --winner {label}`"));
         }
         waits_for.extend(open);
     }
     if look.control_wins() {
         let label = input.label(rollout.stable());
-        let why = format!("every other arm is worse than {label}");
+        let reason = format!("every other arm is worse than {label}");
         if experiment.decide_automatically {
-            let step = input.step(why.clone(), evidence());
+            let step = input.step(reason.clone(), evidence());
             let command = RolloutCommand::Conclude { step, winner: None };
-            return Decided::doing(command, format!("{label} keeps everything: {why}"));
+            return Decided::doing(command, format!("{label} keeps everything: {reason}"));
         }
         waits_for.push(format!("a person: `starling rollout promote {} --winner {label}`", rollout.name));
-        needs_person = Some(winner_found(input, &label, &why));
-        recommended = Some(why);
+        needs_person = Some(winner_found(input, &label, &reason));
+        recommended = Some(reason);
     }
     if not_before.is_none() {
         return time_is_up(input, experiment, recommended, evidence());
@@ -119,7 +119,7 @@ pub(super) fn decide_experiment(
         waits_for.push(format!("a difference that is beyond chance{}", outlook.unwrap_or_default()));
     }
     let what = match recommended {
-        Some(why) => format!("recommended: {why}"),
+        Some(reason) => format!("recommended: {reason}"),
         None if experiment.decide_automatically => "a winner is promoted once there is one".to_owned(),
         None => "a winner is recommended once there is one".to_owned(),
     };
@@ -141,10 +141,10 @@ fn users_needed(look: &experiment_analysis::ExperimentAnalysis, measures: &Measu
     Some(format!(" (about {rounded} more users to detect the observed one)"))
 }
 
-fn winner_found(input: &PlanInput<'_>, winner: &str, why: &str) -> ManualAction {
+fn winner_found(input: &PlanInput<'_>, winner: &str, reason: &str) -> ManualAction {
     let name = &input.rollout.name;
     ManualAction::Winner(format!(
-        "{winner} has won ({why}); promote it with `starling rollout promote {name} --winner {winner}`"
+        "{winner} has won ({reason}); promote it with `starling rollout promote {name} --winner {winner}`"
     ))
 }
 
@@ -158,13 +158,13 @@ fn time_is_up(
 ) -> Decided {
     let after = format!("time is up after {} s", experiment.max_duration.0 / 1_000);
     if let Some(recommended) = recommended {
-        let why = format!("{after}, and a person has to decide: {recommended}");
-        let what = format!("a person is asked: {why}");
-        return Decided::doing(RolloutCommand::Hold { step: input.step(why, evidence) }, what);
+        let reason = format!("{after}, and a person has to decide: {recommended}");
+        let what = format!("a person is asked: {reason}");
+        return Decided::doing(RolloutCommand::Hold { step: input.step(reason, evidence) }, what);
     }
-    let why = format!("{after} without a winner");
-    let what = format!("{} keeps everything: {why}", input.label(input.rollout.stable()));
-    let step = input.step(why, evidence);
+    let reason = format!("{after} without a winner");
+    let what = format!("{} keeps everything: {reason}", input.label(input.rollout.stable()));
+    let step = input.step(reason, evidence);
     Decided::doing(RolloutCommand::Conclude { step, winner: None }, what)
 }
 
@@ -279,12 +279,13 @@ pub(super) fn decide_bandit(
         open.extend(first_answer(input, winner));
         open.extend(input.unreported());
         if open.is_empty() {
-            let why = format!("{label} is the best arm with probability {}", best_probability(look, winner));
+            let reason =
+                format!("{label} is the best arm with probability {}", best_probability(look, winner));
             let mut evidence = bandit_evidence(look, bandit.stop.as_ref());
             evidence.extend(evidence_of(&of_winner));
-            let step = input.step(why.clone(), evidence);
+            let step = input.step(reason.clone(), evidence);
             let command = RolloutCommand::Conclude { step, winner: Some(winner) };
-            return Decided::doing(command, format!("{label} gets everything: {why}"));
+            return Decided::doing(command, format!("{label} gets everything: {reason}"));
         }
         waits_for.extend(open);
     }
@@ -299,17 +300,20 @@ pub(super) fn decide_bandit(
             .iter()
             .map(|(version, weight)| format!("{} {} %", input.label(*version), f64::from(weight.get()) / 1e4))
             .collect();
-        let why = format!("after {} rewards: {}", look.rewards, shares.join(", "));
-        let step = input.step(why.clone(), bandit_evidence(look, None));
+        let reason = format!("after {} rewards: {}", look.rewards, shares.join(", "));
+        let step = input.step(reason.clone(), bandit_evidence(look, None));
         let command = RolloutCommand::Publish { step, weights: look.weights.clone() };
-        return Decided::doing(command, format!("new weights {why}"));
+        return Decided::doing(command, format!("new weights {reason}"));
     }
     if let Some(weights) = weights_without_learning(input, look)
         && may_publish
     {
-        let why = "all rewards were taken back".to_owned();
-        let what = format!("the weights of the beginning: {why}");
-        return Decided::doing(RolloutCommand::Publish { step: input.step(why, Vec::new()), weights }, what);
+        let reason = "all rewards were taken back".to_owned();
+        let what = format!("the weights of the beginning: {reason}");
+        return Decided::doing(
+            RolloutCommand::Publish { step: input.step(reason, Vec::new()), weights },
+            what,
+        );
     }
     if look.rewards == 0 {
         waits_for.push("the first reward".to_owned());

@@ -41,7 +41,7 @@ pub(super) fn hold(input: &PlanInput<'_>) -> Option<Decided> {
         Some(format!("{label} declined {} of {}, and {stable} {} of {}", own.0, own.1, base.0, base.1))
     };
     let found: Vec<String> = tried_versions(input.rollout).into_iter().filter_map(describe).collect();
-    let why = (!found.is_empty()).then(|| format!("{HELD}{}", found.join("; ")))?;
-    let what = format!("the rollout is held: {why}");
-    Some(Decided::doing(RolloutCommand::Hold { step: input.step(why, Vec::new()) }, what))
+    let reason = (!found.is_empty()).then(|| format!("{HELD}{}", found.join("; ")))?;
+    let what = format!("the rollout is held: {reason}");
+    Some(Decided::doing(RolloutCommand::Hold { step: input.step(reason, Vec::new()) }, what))
 }

@@ -14,7 +14,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// Measures after some minutes, and looks at the rollout.
 fn measure(world: &mut World, minutes: u32, obstacle: Option<&str>) -> RolloutPlan {
     world.pass(MINUTE * minutes);
-    let found = obstacle.map(|why| QualityProgress::blocked(0, why)).unwrap_or_default();
+    let found = obstacle.map(|reason| QualityProgress::blocked(0, reason)).unwrap_or_default();
     let progress = found.after(world.quality.get(&0), LogTime::from_micros(world.now_micros));
     world.quality.insert(0, progress);
     world.step()

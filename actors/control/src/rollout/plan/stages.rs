@@ -29,7 +29,7 @@ pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult])
     let what = next_in_words(input, stage);
     if waits_for.is_empty() {
         let passed: Vec<_> = gates.iter().filter(|gate| gate.is_enforced()).map(|gate| gate.name()).collect();
-        let why = if passed.is_empty() {
+        let reason = if passed.is_empty() {
             if gates.is_empty() {
                 format!("stage {} is over and has no gates", rollout.stage + 1)
             } else {
@@ -38,18 +38,18 @@ pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult])
         } else {
             format!("stage {} is over and its gates pass: {}", rollout.stage + 1, passed.join(", "))
         };
-        return go_on(input, &gates, why, what);
+        return go_on(input, &gates, reason, what);
     }
     let is_final = too_few.is_none()
         && input.outages.is_empty()
         && gates.iter().all(|gate| gate.is_cleared() || gate.is_final());
-    let patience = if is_final { 0 } else { rollout.spec.inconclusive_after.as_micros() };
+    let timeout = if is_final { 0 } else { rollout.spec.inconclusive_after.as_micros() };
     let blocked =
         gates.iter().filter_map(|gate| Some((gate.obstacle_since()?, gate))).min_by_key(|(since, _)| *since);
     // A rollout may have waited for its labels for weeks, so an obstacle gets the full time from its own start.
     let open_since = blocked.map_or(over_at, |(since, _)| since.max(over_at));
     let is_patient = blocked.is_none() && gates.iter().any(|gate| gate.awaits_labels())
-        || input.until(open_since.plus_micros(patience)).is_some();
+        || input.until(open_since.plus_micros(timeout)).is_some();
     // A stage that waits for approval is never held for inconclusive gates, so a person is needed then too.
     let is_ready = open.is_empty() || !is_patient;
     let needs_person = (approval.is_some() && is_ready && input.behind_fence.is_empty())
@@ -64,27 +64,27 @@ pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult])
 
     // An outage is no reason to roll back, and none to go on.
     if !input.outages.is_empty() {
-        let why = format!("the rollout has waited in vain for {}", input.outages.join("; "));
-        let step = input.step(why.clone(), evidence_of(&gates));
-        return Decided::doing(RolloutCommand::Hold { step }, format!("a person is asked: {why}"));
+        let reason = format!("the rollout has waited in vain for {}", input.outages.join("; "));
+        let step = input.step(reason.clone(), evidence_of(&gates));
+        return Decided::doing(RolloutCommand::Hold { step }, format!("a person is asked: {reason}"));
     }
     let mut missing: Vec<String> = too_few.iter().cloned().collect();
     missing.extend(open.iter().cloned());
     let said = if open.is_empty() { "there was too little traffic" } else { "the gates could not tell" };
-    let waited = if is_final { String::new() } else { format!(" for {} s", patience / 1_000_000) };
-    let why = format!("{said}{waited}: {}", missing.join("; "));
+    let waited = if is_final { String::new() } else { format!(" for {} s", timeout / 1_000_000) };
+    let reason = format!("{said}{waited}: {}", missing.join("; "));
     let action = match rollout.spec.on_inconclusive {
         OnInconclusive::Promote if blocked.is_some() => OnInconclusive::Hold,
         planned => planned,
     };
     match action {
         OnInconclusive::Hold => {
-            let step = input.step(why.clone(), evidence_of(&gates));
-            Decided::doing(RolloutCommand::Hold { step }, format!("a person is asked: {why}"))
+            let step = input.step(reason.clone(), evidence_of(&gates));
+            Decided::doing(RolloutCommand::Hold { step }, format!("a person is asked: {reason}"))
         }
         OnInconclusive::Rollback => {
-            let step = input.step(why.clone(), evidence_of(&gates));
-            let what = format!("{} gets everything back: {why}", input.label(rollout.stable()));
+            let step = input.step(reason.clone(), evidence_of(&gates));
+            let what = format!("{} gets everything back: {reason}", input.label(rollout.stable()));
             Decided::doing(RolloutCommand::RollBack { step }, what)
         }
         OnInconclusive::Promote => {
@@ -95,7 +95,7 @@ pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult])
                 return waiting;
             }
             let what = next_in_words(input, stage);
-            go_on(input, &gates, format!("{why}; the plan goes on then"), what)
+            go_on(input, &gates, format!("{reason}; the plan goes on then"), what)
         }
     }
 }
@@ -110,9 +110,9 @@ fn approval_needed(input: &PlanInput<'_>, next: &str, has_open_gates: bool) -> M
 }
 
 /// Goes on to the next stage, or ends the rollout.
-fn go_on(input: &PlanInput<'_>, gates: &[&GateResult], why: String, what: String) -> Decided {
+fn go_on(input: &PlanInput<'_>, gates: &[&GateResult], reason: String, what: String) -> Decided {
     let rollout = input.rollout;
-    let step = input.step(why, evidence_of(gates));
+    let step = input.step(reason, evidence_of(gates));
     let next = rollout.stage + 1;
     let command = if (next as usize) < rollout.spec.stages().len() {
         RolloutCommand::Advance { step, stage: next }

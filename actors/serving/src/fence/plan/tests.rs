@@ -24,11 +24,12 @@ impl Leader {
             cluster.ready("digits", ordinal);
         }
         cluster.fence("digits", when_cut_off);
-        let began = Instant::now();
-        let now = began + 3_600 * SECOND;
+        let started = Instant::now();
+        let now = started + 3_600 * SECOND;
         let seen = FirstSeen::new();
         let departures = Departures::default();
-        let mut leader = Self { cluster, nodes, words: BTreeMap::new(), began, now, seen, departures };
+        let mut leader =
+            Self { cluster, nodes, words: BTreeMap::new(), began: started, now, seen, departures };
         nodes.into_iter().for_each(|node| leader.hears(node));
         leader
     }
@@ -47,16 +48,16 @@ impl Leader {
 
     fn hears_of(&mut self, node: NodeId, index: u64, obstacle: Option<&str>) {
         let model_id = self.cluster.state.models.get("digits").unwrap().id;
-        let obstacles = obstacle.map(|why| (model_id, why.to_owned())).into_iter().collect();
+        let obstacles = obstacle.map(|reason| (model_id, reason.to_owned())).into_iter().collect();
         let word = LeaseReport { at: self.now, routed_index: LogIndex::new(index), obstacles };
         self.words.insert(node, word);
     }
 
     fn steps(&mut self) -> FenceSteps {
-        let Self { cluster, words, began, now, seen, departures, .. } = self;
+        let Self { cluster, words, began: started, now, seen, departures, .. } = self;
         departures.record(&cluster.state, *now);
         let state = &cluster.state;
-        plan(&FenceInput { state, words, departures, leads_since: *began, now: *now }, seen)
+        plan(&FenceInput { state, words, departures, leads_since: *started, now: *now }, seen)
     }
 
     /// The nodes that the next step names: those that acknowledged, and those that are cut off.
@@ -72,7 +73,7 @@ impl Leader {
     fn delay(&mut self) -> Option<(NodeId, String)> {
         match self.steps().commands.pop()? {
             FenceCommand::Delay { waits_for, .. } => {
-                waits_for.into_iter().next().map(|PendingNode { node, why }| (node, why))
+                waits_for.into_iter().next().map(|PendingNode { node, why: reason }| (node, reason))
             }
             other => panic!("{other:?}"),
         }
@@ -149,17 +150,17 @@ fn a_node_that_may_not_know_the_fence_is_left_out_only_where_that_makes_no_diffe
 fn who_holds_a_switch_up_is_said_after_a_second_and_once() {
     let mut leader = Leader::switching(WhenCutOff::Freeze);
     let [one, two, three] = leader.nodes;
-    let why = "it knows no node that has v2 loaded";
+    let reason = "it knows no node that has v2 loaded";
     let hear_all = |leader: &mut Leader| {
         leader.hears(one);
         leader.hears(two);
-        leader.hears_of(three, leader.cluster.index, Some(why));
+        leader.hears_of(three, leader.cluster.index, Some(reason));
     };
     hear_all(&mut leader);
     assert_eq!(leader.delay(), None);
     leader.now += SECOND;
     hear_all(&mut leader);
-    assert_eq!(leader.delay(), Some((three, why.to_owned())));
+    assert_eq!(leader.delay(), Some((three, reason.to_owned())));
     let command = leader.steps().commands.remove(0);
     let prepared_at = leader.cluster.index;
     leader.cluster.apply(starling_domain::Command::Route(starling_domain::RouteCommand::Fence(command)));

@@ -118,7 +118,7 @@ fn a_remote_version_is_lost_if_its_service_fails_on_all_nodes() {
     let reports = Vec::from_iter(scene.live.iter().map(report));
     assert_eq!(scene.for_rollback(&reports[..1]), Availability::Loaded);
     assert!(
-        matches!(scene.for_rollback(&reports), Availability::Lost(why) if why.ends_with("it refuses connections"))
+        matches!(scene.for_rollback(&reports), Availability::Lost(reason) if reason.ends_with("it refuses connections"))
     );
 }
 

@@ -25,8 +25,8 @@ fn the_default_leaves_room_for_the_node_itself() {
 #[test]
 fn versions_without_traffic_go_first_then_the_least_recently_used_and_no_more_than_needed() {
     let id = |model_id| VersionId { model_id, ordinal: Ordinal::new(1) };
-    let began = Instant::now();
-    let idle = |seconds| Hold::Idle(began + Duration::from_secs(seconds));
+    let started = Instant::now();
+    let idle = |seconds| Hold::Idle(started + Duration::from_secs(seconds));
     let spare = |ordinal| Hold::Spare(Ordinal::new(ordinal));
     let room = |needed, holds: &[Hold]| {
         let held: Vec<_> = (0..).zip(holds).map(|(number, hold)| (id(number), 25, *hold)).collect();

@@ -13,16 +13,16 @@ const ONE: Parallelism = Parallelism { instances: 1, max_rows: 1 };
 #[test]
 fn a_burst_is_let_in_and_a_queue_that_stands_is_cut_until_the_refusals_cease() {
     let mut gate = LoadGate::new(QueueTime::Adaptive);
-    let began = Instant::now();
-    assert_eq!(gate.admit(380 * MS, 10 * MS, ONE, began), Ok(()));
+    let started = Instant::now();
+    assert_eq!(gate.admit(380 * MS, 10 * MS, ONE, started), Ok(()));
     let too_long = WaitTooLong { wait: 381 * MS, bound: 380 * MS };
-    assert_eq!(gate.admit(381 * MS, 10 * MS, ONE, began), Err(too_long));
+    assert_eq!(gate.admit(381 * MS, 10 * MS, ONE, started), Err(too_long));
     let too_long = WaitTooLong { wait: 121 * MS, bound: 120 * MS };
-    assert_eq!(gate.admit(121 * MS, 10 * MS, ONE, began), Err(too_long));
-    assert_eq!(gate.admit(120 * MS, 10 * MS, ONE, began), Ok(()));
+    assert_eq!(gate.admit(121 * MS, 10 * MS, ONE, started), Err(too_long));
+    assert_eq!(gate.admit(120 * MS, 10 * MS, ONE, started), Ok(()));
 
     // In the next window one request in twelve is refused, which ends the overload.
-    let next = began + WINDOW; // Longer than twenty runs of 10 ms.
+    let next = started + WINDOW; // Longer than twenty runs of 10 ms.
     assert!(gate.admit(121 * MS, 10 * MS, ONE, next).is_err());
     for _ in 0..11 {
         assert_eq!(gate.admit(Duration::ZERO, 10 * MS, ONE, next), Ok(()));
@@ -33,10 +33,10 @@ fn a_burst_is_let_in_and_a_queue_that_stands_is_cut_until_the_refusals_cease() {
 #[test]
 fn a_burst_after_a_pause_is_let_in_whatever_was_before() {
     let mut gate = LoadGate::new(QueueTime::Adaptive);
-    let began = Instant::now();
-    assert!(gate.admit(381 * MS, 10 * MS, ONE, began).is_err());
-    assert!(gate.admit(121 * MS, 10 * MS, ONE, began + WINDOW).is_err(), "it goes on");
-    assert_eq!(gate.admit(380 * MS, 10 * MS, ONE, began + 3 * WINDOW), Ok(()));
+    let started = Instant::now();
+    assert!(gate.admit(381 * MS, 10 * MS, ONE, started).is_err());
+    assert!(gate.admit(121 * MS, 10 * MS, ONE, started + WINDOW).is_err(), "it goes on");
+    assert_eq!(gate.admit(380 * MS, 10 * MS, ONE, started + 3 * WINDOW), Ok(()));
 }
 
 #[test]
@@ -108,8 +108,8 @@ struct Outcome {
 }
 
 /// Simulates an open loop with exponential pauses, for the time in which this many rows could be answered.
-/// Ignores the answers of the first 200 full runs. Every caller gives up after `patience`.
-fn simulate(model: Model, load: f64, rows: u32, bound: QueueTime, patience: Option<Duration>) -> Outcome {
+/// Ignores the answers of the first 200 full runs. Every caller gives up after `timeout`.
+fn simulate(model: Model, load: f64, rows: u32, bound: QueueTime, timeout: Option<Duration>) -> Outcome {
     let mut random = 0x9E37_79B9_7F4A_7C15_u64;
     let mut uniform = move || {
         random ^= random << 13;
@@ -117,17 +117,17 @@ fn simulate(model: Model, load: f64, rows: u32, bound: QueueTime, patience: Opti
         random ^= random << 17;
         (random >> 11) as f64 / (1_u64 << 53) as f64
     };
-    let began = Instant::now();
+    let started = Instant::now();
     let full_run = model.run(model.parallelism.max_rows);
-    let warm = began + full_run * 200;
+    let warm = started + full_run * 200;
     let end = warm + Duration::from_secs(1).mul_f64(f64::from(rows) / model.capacity());
     let mut gate = LoadGate::new(bound);
     let mut pace = WaitEstimator::default();
     let mut waiting: VecDeque<Instant> = VecDeque::new();
-    let mut busy_until = vec![began; model.parallelism.instances];
+    let mut busy_until = vec![started; model.parallelism.instances];
     let mut runs: Vec<(Instant, usize, Duration)> = Vec::new();
     let mut latencies: Vec<Duration> = Vec::new();
-    let mut now = began;
+    let mut now = started;
     let mut refused = 0;
     while now < end {
         now += Duration::from_secs_f64(-(1.0 - uniform()).ln() / (model.capacity() * load));
@@ -155,7 +155,7 @@ fn simulate(model: Model, load: f64, rows: u32, bound: QueueTime, patience: Opti
         note_ended(&mut pace, &mut runs, now);
         let ahead = Backlog { requests: waiting.len(), rows: waiting.len() };
         let limits =
-            TimeLimits { deadline: patience.map(|patience| now + patience), timeout: None, queued_at: now };
+            TimeLimits { deadline: timeout.map(|timeout| now + timeout), timeout: None, queued_at: now };
         let admitted = match pace.wait(ahead, model.parallelism, now) {
             Some(wait) => {
                 limits.allow(wait, pace.for_coming_run(1).unwrap()).is_ok()
@@ -179,7 +179,7 @@ fn simulate(model: Model, load: f64, rows: u32, bound: QueueTime, patience: Opti
     latencies.sort_unstable();
     let p99 = latencies[latencies.len() * 99 / 100];
     let seconds = (end - warm).as_secs_f64();
-    let in_time = latencies.partition_point(|latency| patience.is_none_or(|patience| *latency <= patience));
+    let in_time = latencies.partition_point(|latency| timeout.is_none_or(|timeout| *latency <= timeout));
     Outcome {
         answered: latencies.len(),
         refused,
@@ -234,9 +234,9 @@ fn at_twice_what_can_be_done_nearly_all_that_is_done_is_in_time_for_callers_who_
     for (name, model) in models() {
         let busy = simulate(model, 0.9, 60_000, QueueTime::Adaptive, None);
         for share_of_p99 in [1.5, 2.0] {
-            let patience = busy.p99.mul_f64(share_of_p99);
+            let timeout = busy.p99.mul_f64(share_of_p99);
             let model = Model { jitter: 0.5, ..model };
-            let overloaded = simulate(model, 2.0, 60_000, QueueTime::Adaptive, Some(patience));
+            let overloaded = simulate(model, 2.0, 60_000, QueueTime::Adaptive, Some(timeout));
             assert!(overloaded.in_time_per_second >= 0.95 * model.capacity(), "{name}: {overloaded:?}");
         }
     }
@@ -262,17 +262,17 @@ fn a_closed_loop_of_64_callers_of_a_fast_model_is_never_refused() {
 /// Simulates callers after an overload. Each waits for its answer, and sends the next request as soon as it
 /// has the answer or is refused. Returns the refusals in each second.
 fn closed_loop_after_overload(model: Model, callers: usize, seconds: usize) -> Vec<u32> {
-    let began = Instant::now();
+    let started = Instant::now();
     let mut gate = LoadGate::new(QueueTime::Adaptive);
     gate.refuse();
     let mut pace = WaitEstimator::default();
-    let mut asking: BinaryHeap<Reverse<Instant>> = (0..callers).map(|_| Reverse(began)).collect();
-    let mut busy_until = vec![began; model.parallelism.instances];
+    let mut asking: BinaryHeap<Reverse<Instant>> = (0..callers).map(|_| Reverse(started)).collect();
+    let mut busy_until = vec![started; model.parallelism.instances];
     let mut runs: Vec<(Instant, usize, Duration)> = Vec::new();
     let mut waiting = 0;
     let mut refused = vec![0; seconds];
     while let Some(Reverse(now)) = asking.pop() {
-        let Some(refused) = refused.get_mut((now - began).as_secs() as usize) else { break };
+        let Some(refused) = refused.get_mut((now - started).as_secs() as usize) else { break };
         note_ended(&mut pace, &mut runs, now);
         let wait = pace.wait(Backlog { requests: waiting, rows: waiting }, model.parallelism, now);
         let full_run = pace.for_run(model.parallelism.max_rows);

@@ -48,17 +48,17 @@ mod tests {
     #[test]
     fn a_run_that_goes_on_from_look_to_look_is_long() {
         let mut runs = LongRuns::default();
-        let began = Instant::now();
-        assert!(!runs.evaluate(Some(began), began + SHORT));
-        assert!(runs.evaluate(Some(began), began + SHORT + LOOK_EVERY));
+        let started = Instant::now();
+        assert!(!runs.evaluate(Some(started), started + SHORT));
+        assert!(runs.evaluate(Some(started), started + SHORT + LOOK_EVERY));
     }
 
     #[test]
     fn a_core_that_is_always_at_work_on_short_runs_has_no_long_one() {
         let mut runs = LongRuns::default();
-        let began = Instant::now();
+        let started = Instant::now();
         for look in 1..100 {
-            let now = began + look * LOOK_EVERY;
+            let now = started + look * LOOK_EVERY;
             assert!(!runs.evaluate(Some(now - SHORT), now));
         }
     }
@@ -66,11 +66,11 @@ mod tests {
     #[test]
     fn a_pause_of_the_machine_makes_no_long_run() {
         let mut runs = LongRuns::default();
-        let began = Instant::now();
-        let after_the_pause = began + Duration::from_secs(3);
+        let started = Instant::now();
+        let after_the_pause = started + Duration::from_secs(3);
         // The missed looks follow in quick succession.
-        assert!(!runs.evaluate(Some(began), after_the_pause));
-        assert!(!runs.evaluate(Some(began), after_the_pause + SHORT));
+        assert!(!runs.evaluate(Some(started), after_the_pause));
+        assert!(!runs.evaluate(Some(started), after_the_pause + SHORT));
         assert!(!runs.evaluate(None, after_the_pause + LOOK_EVERY));
     }
 }

@@ -98,11 +98,12 @@ fn another_type_or_shape_or_set_of_outputs_never_agrees() {
     let live = answer(&[("a", "FP32", &[1], fp32(&[1.0])), ("b", "INT64", &[1], int64(&[1]))]);
     let differences = |shadow: &ModelInferResponse| -> Vec<(String, Option<String>)> {
         let verdicts = compare(&live, shadow, &others(tolerance(10.0, 10.0)));
-        let text = |verdict: OutputVerdict| (verdict.output, verdict.difference.map(|why| why.to_string()));
+        let text =
+            |verdict: OutputVerdict| (verdict.output, verdict.difference.map(|reason| reason.to_string()));
         verdicts.into_iter().map(text).collect()
     };
     let agrees = |output: &str| (output.to_owned(), None);
-    let differs = |output: &str, why: &str| (output.to_owned(), Some(why.to_owned()));
+    let differs = |output: &str, reason: &str| (output.to_owned(), Some(reason.to_owned()));
     assert_eq!(
         differences(&answer(&[("a", "INT64", &[1], vec![0; 8]), ("b", "INT64", &[1, 1], int64(&[1]))])),
         [

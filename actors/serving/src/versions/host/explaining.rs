@@ -110,7 +110,7 @@ fn explain_here(
     deadline: Instant,
 ) -> Result<Vec<Attribution>, InferError> {
     if let Some((link, _)) = &version.plan.remote {
-        link.check_repeatable().map_err(|why| InferError::InvalidArgument(why.into()))?;
+        link.check_repeatable().map_err(|reason| InferError::InvalidArgument(reason.into()))?;
     }
     // A version that runs on the cores runs here, with the session for copies.
     core::enter(version.plan.cores);

@@ -211,10 +211,10 @@ fn reasons_and_numbers_of_a_step_are_bounded() {
     long.evidence = vec![evidence(); EVIDENCE_MAX + 1];
     long.evidence[0].what = "x".repeat(1_000);
     let events = log.accept(hold(long));
-    let [Event::Rollout(RolloutEvent::RolloutHeld { why, evidence, .. })] = &events[..] else {
+    let [Event::Rollout(RolloutEvent::RolloutHeld { why: reason, evidence, .. })] = &events[..] else {
         panic!("{events:?}")
     };
-    assert_eq!((why.chars().count(), evidence.len()), (WHY_CHARACTERS_MAX, EVIDENCE_MAX));
+    assert_eq!((reason.chars().count(), evidence.len()), (WHY_CHARACTERS_MAX, EVIDENCE_MAX));
     assert_eq!(evidence[0].what.len(), 64);
 }
 

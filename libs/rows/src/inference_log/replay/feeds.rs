@@ -114,9 +114,9 @@ impl<'a> Feeds<'a> {
                 [only] if is_only && !is_dropped => feeds.push(Feed { own: find(only), ..feed }),
                 _ if has_default => {}
                 _ => {
-                    let why = if is_dropped { ", which `capture` drops" } else { "" };
+                    let reason = if is_dropped { ", which `capture` drops" } else { "" };
                     return Err(RowsError::Refused(format!(
-                        "the inference log does not have its input '{name}'{why}"
+                        "the inference log does not have its input '{name}'{reason}"
                     )));
                 }
             }

@@ -31,15 +31,15 @@ fn tensor(columns: Vec<ArrayRef>, spec: &ColumnSpec) -> Tensor {
     let feed = feed(columns.len());
     let values = convert(&batch, std::slice::from_ref(spec), &[feed], &mut 0)
         .unwrap()
-        .unwrap_or_else(|wrong| panic!("{wrong:?}"));
+        .unwrap_or_else(|invalid| panic!("{invalid:?}"));
     assert_eq!(values[0].alike_from(0, batch.num_rows()), batch.num_rows());
     values[0].tensor(0..batch.num_rows())
 }
 
 fn reasons(column: ArrayRef, spec: &ColumnSpec) -> Vec<(usize, String)> {
-    let wrong =
+    let invalid =
         convert(&batch(vec![column]), std::slice::from_ref(spec), &[feed(1)], &mut 0).unwrap().err().unwrap();
-    wrong.into_iter().map(|(row, (_, reason))| (row, reason)).collect()
+    invalid.into_iter().map(|(row, (_, reason))| (row, reason)).collect()
 }
 
 fn singles(values: &[f32]) -> Vec<u8> {
@@ -186,6 +186,6 @@ fn a_row_with_a_gap_and_an_integer_that_floats_would_round_is_refused() {
     let spec = ColumnSpec { takes_gaps: true, ..spec(Element::Int64, &[-1, 2]) };
     let column = |cells: [Option<i64>; 2]| Arc::new(Int64Array::from(cells.to_vec())) as ArrayRef;
     let batch = batch(vec![column([Some(1), Some((1 << 53) + 1)]), column([None, None])]);
-    let wrong = convert(&batch, &[spec], &[feed(2)], &mut 0).unwrap().err().unwrap();
-    assert_eq!(wrong.into_keys().collect::<Vec<_>>(), [1]);
+    let invalid = convert(&batch, &[spec], &[feed(2)], &mut 0).unwrap().err().unwrap();
+    assert_eq!(invalid.into_keys().collect::<Vec<_>>(), [1]);
 }

@@ -49,7 +49,8 @@ pub(super) fn build(
             joined.ambiguous
         ));
     }
-    let is_many = |wrong: u64| wrong * WRONG_TIME_AMONG > counts.matched + counts.too_early + counts.too_late;
+    let is_many =
+        |invalid: u64| invalid * WRONG_TIME_AMONG > counts.matched + counts.too_early + counts.too_late;
     if let Some(fault) = labels.times.as_ref().and_then(TimeReader::likely_fault)
         && is_many(counts.too_early)
     {

@@ -113,7 +113,7 @@ impl LabelIndex {
             from: table.from.clone(),
             query: table.query.clone(),
             texts: table.by.iter().chain(&table.text).map(|name| name.to_lowercase()).collect(),
-            csv: csv.map_err(|why| RowsError::Refused(format!("labels.csv: {why}")))?,
+            csv: csv.map_err(|reason| RowsError::Refused(format!("labels.csv: {reason}")))?,
             ..Selection::default()
         };
         let source = Box::pin(Source::open(&selection, Arc::clone(&quarantine))).await.map_err(unreadable)?;

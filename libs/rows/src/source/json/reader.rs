@@ -34,8 +34,8 @@ pub(in crate::source) fn columns(lines: &[u8]) -> Result<Vec<TextColumn>, String
         lines.split(|byte| *byte == b'\n').filter_map(object).collect();
     if objects.is_empty() {
         let first = lines.split(|byte| *byte == b'\n').find(|line| !line.trim_ascii().is_empty());
-        let wrong = first.and_then(|line| serde_json::from_slice::<Map<String, Value>>(line).err());
-        let reason = wrong.map_or_else(String::new, |error| format!(": {error}"));
+        let invalid = first.and_then(|line| serde_json::from_slice::<Map<String, Value>>(line).err());
+        let reason = invalid.map_or_else(String::new, |error| format!(": {error}"));
         return Err(format!("it begins like JSON, but nothing in it is an object{reason}"));
     }
     let order = key_order::from_rows(objects.iter().map(|object| object.keys().map(String::as_str)));

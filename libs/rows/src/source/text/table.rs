@@ -145,11 +145,11 @@ pub(in crate::source) fn inspect(
     let mut lines = 0;
     let mut search_bytes = KEY_SEARCH_BYTES;
     for file in files.iter().take(FILES_LOOKED_AT) {
-        let wrong = |error| RowsError::file(&file.name, error);
-        let open = || OpenedText::open(&file.file, &said.form, &uncounted).map_err(wrong);
+        let invalid = |error| RowsError::file(&file.name, error);
+        let open = || OpenedText::open(&file.file, &said.form, &uncounted).map_err(invalid);
         let text = open()?;
         let (further, late) = match format {
-            TextFormat::Csv => (scattered_lines(&file.file).map_err(wrong)?, None),
+            TextFormat::Csv => (scattered_lines(&file.file).map_err(invalid)?, None),
             TextFormat::Ndjson if text.whole => (Vec::new(), None),
             TextFormat::Ndjson => {
                 let late = keys::find_late(open()?.read(), text.sampled_lines().len(), &mut search_bytes);
@@ -598,7 +598,7 @@ impl Scan {
         let fed = one.wanted.keys().zip(read.fed).filter_map(|(place, column)| Some((*place, column?)));
         let fed: BTreeMap<usize, ArrayRef> = fed.collect();
         let read: BTreeMap<usize, ArrayRef> = one.wanted.keys().copied().zip(read.columns).collect();
-        let mut wrong: BTreeMap<usize, (String, String)> = BTreeMap::new();
+        let mut invalid: BTreeMap<usize, (String, String)> = BTreeMap::new();
         let mut columns: Vec<ArrayRef> = Vec::with_capacity(self.picked.len());
         let rewritten =
             |place: &usize, each: fn(NumberFormat, &str) -> Cow<'_, str>| match one.formats.get(place) {
@@ -624,7 +624,7 @@ impl Scan {
                         reasons = converted.invalid;
                     }
                     for (row, reason) in reasons {
-                        wrong.entry(row).or_insert_with(|| (column.name.clone(), reason));
+                        invalid.entry(row).or_insert_with(|| (column.name.clone(), reason));
                     }
                     values
                 }
@@ -652,15 +652,15 @@ impl Scan {
         }
         let options = RecordBatchOptions::new().with_row_count(Some(rows));
         let batch = RecordBatch::try_new_with_options(Arc::clone(&self.schema), columns, &options)?;
-        if wrong.is_empty() {
+        if invalid.is_empty() {
             return Ok(batch);
         }
         let written = read
             .iter()
             .map(|(place, values)| (inner.columns[*place].name.as_str(), Arc::clone(values), true));
         let written = RecordBatch::try_from_iter_with_nullable(written)?;
-        let are_good: BooleanArray = (0..rows).map(|row| Some(!wrong.contains_key(&row))).collect();
-        for (row, (column, reason)) in wrong {
+        let are_good: BooleanArray = (0..rows).map(|row| Some(!invalid.contains_key(&row))).collect();
+        for (row, (column, reason)) in invalid {
             let file = Some(inner.origins.files[one.index].clone());
             let origin = RowOrigin { file, unit: "line", number: numbers[row].cast_unsigned() };
             let values = values_of(&written, row);

@@ -40,8 +40,8 @@ pub(in crate::stream) fn check_versions(
     let mut check = SchemaCheck::default();
     let kinds = row_kinds(&registry, &mut inputs, from, values).map_err(|error| error.to_string())?;
     if kinds.is_empty() && values.is_empty() {
-        let why = format!("no message could be read from {from}, and there is no subject {from}-value");
-        check.warnings.insert(format!("its output schema was not checked, because {why}"));
+        let reason = format!("no message could be read from {from}, and there is no subject {from}-value");
+        check.warnings.insert(format!("its output schema was not checked, because {reason}"));
     }
     for (id, record, present) in kinds {
         let Some(codec) = inputs.codec(&id) else { continue };
@@ -53,8 +53,8 @@ pub(in crate::stream) fn check_versions(
         for candidate in candidates {
             let version = &candidate.version;
             let finding = match (is_relaxed(candidate), is_relaxed(stable)) {
-                (Err(OutputError::Unavailable(why)), _) | (_, Err(OutputError::Unavailable(why))) => {
-                    return Err(why);
+                (Err(OutputError::Unavailable(reason)), _) | (_, Err(OutputError::Unavailable(reason))) => {
+                    return Err(reason);
                 }
                 (Err(error), Ok(_)) => {
                     check.refusal = Some(format!("version '{version}': {}", error.with_schema()));

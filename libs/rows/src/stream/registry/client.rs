@@ -241,9 +241,10 @@ impl RegistryClient {
         // Without redirects, credentials go only to the configured addresses.
         let mut builder = Client::builder().timeout(TIMEOUT).redirect(reqwest::redirect::Policy::none());
         if let Some(path) = &settings.trusted {
-            let wrong = |error: &dyn Error| RowsError::file(path.display(), innermost(error));
-            let text = std::fs::read(path).map_err(|error| wrong(&error))?;
-            let certificates = reqwest::Certificate::from_pem_bundle(&text).map_err(|error| wrong(&error))?;
+            let invalid = |error: &dyn Error| RowsError::file(path.display(), innermost(error));
+            let text = std::fs::read(path).map_err(|error| invalid(&error))?;
+            let certificates =
+                reqwest::Certificate::from_pem_bundle(&text).map_err(|error| invalid(&error))?;
             if certificates.is_empty() {
                 return Err(RowsError::file(path.display(), "there is no certificate in it, as text (PEM)"));
             }
@@ -252,9 +253,9 @@ impl RegistryClient {
             }
         }
         if let Some(path) = &settings.identity {
-            let wrong = |error: &dyn Error| RowsError::file(path.display(), innermost(error));
-            let text = std::fs::read(path).map_err(|error| wrong(&error))?;
-            builder = builder.identity(reqwest::Identity::from_pem(&text).map_err(|error| wrong(&error))?);
+            let invalid = |error: &dyn Error| RowsError::file(path.display(), innermost(error));
+            let text = std::fs::read(path).map_err(|error| invalid(&error))?;
+            builder = builder.identity(reqwest::Identity::from_pem(&text).map_err(|error| invalid(&error))?);
         }
         let http = builder.build().map_err(|error| RowsError::Refused(innermost(&error)))?;
         let is_known = settings.subject_names == SubjectNames::Topic && !from.starts_with('^');
@@ -300,7 +301,7 @@ impl RegistryClient {
     fn call_at<T: DeserializeOwned>(&self, url: Url, body: Option<&Value>) -> Result<T, RegistryError> {
         let place = format!("{}{}", url.origin().ascii_serialization(), url.path());
         let unavailable =
-            |why: String| RegistryError::Unavailable(format!("the schema registry at {place}: {why}"));
+            |reason: String| RegistryError::Unavailable(format!("the schema registry at {place}: {reason}"));
         let mut request = match body {
             None => self.http.get(url),
             Some(body) => self.http.post(url).header(CONTENT_TYPE, MEDIA_TYPE).body(body.to_string()),
@@ -345,8 +346,8 @@ impl RegistryClient {
             }
             // Apicurio 3.0 stores compiled Protobuf schemas, but fails whenever it compares one. Retrying is useless.
             StatusCode::INTERNAL_SERVER_ERROR if body.is_some() && message.starts_with("Syntax error in") => {
-                let why = "it cannot compare compiled Protobuf schemas; turn compatibility checks off";
-                RegistryError::Rejected(why.to_owned())
+                let reason = "it cannot compare compiled Protobuf schemas; turn compatibility checks off";
+                RegistryError::Rejected(reason.to_owned())
             }
             _ => unavailable(format!("{status} {message}")),
         })

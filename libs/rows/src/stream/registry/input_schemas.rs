@@ -75,8 +75,9 @@ impl InputSchemas {
             None => {
                 let codec = codec_for(&registry.schema(id)?, &self.selection, registry.validates_json());
                 self.missing.remove(id);
-                codec
-                    .map_err(|why| RegistryError::Unavailable(format!("schema {id} cannot be read: {why}")))?
+                codec.map_err(|reason| {
+                    RegistryError::Unavailable(format!("schema {id} cannot be read: {reason}"))
+                })?
             }
         };
         Ok(&mut **self.codecs.entry(id.clone()).or_insert(codec))
@@ -101,20 +102,22 @@ impl InputSchemas {
         for (id, (places, bodies)) in by_schema {
             let rows = match self.load(registry, &id).map(|codec| codec.decode(&bodies)) {
                 Ok(rows) => rows,
-                Err(RegistryError::Missing(why)) => {
+                Err(RegistryError::Missing(reason)) => {
                     // The loop continues, so that the waits for all missing schemas overlap.
                     if self.missing_since(&id).elapsed() < LAG_MAX {
-                        late = Some(format!("the schema registry has no schema {id} yet: {why}"));
+                        late = Some(format!("the schema registry has no schema {id} yet: {reason}"));
                     }
                     bodies.iter().map(|_| Err(format!("the schema registry has no schema {id}"))).collect()
                 }
-                Err(RegistryError::Unavailable(why) | RegistryError::Rejected(why)) => return Err(why),
+                Err(RegistryError::Unavailable(reason) | RegistryError::Rejected(reason)) => {
+                    return Err(reason);
+                }
             };
             for (place, row) in places.into_iter().zip(rows) {
                 decoded[place] = match row {
                     Ok(Some(row)) => Decoded::Row(id.clone(), row),
                     Ok(None) => Decoded::Deletion,
-                    Err(why) => Decoded::Invalid(why),
+                    Err(reason) => Decoded::Invalid(reason),
                 };
             }
         }

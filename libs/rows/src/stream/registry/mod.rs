@@ -80,7 +80,7 @@ impl<'a> Translator<'a> {
         let with_result = |decoded: Decoded| {
             let result = match &decoded {
                 Decoded::Deletion => Outgoing::Deletion,
-                Decoded::Invalid(why) => Outgoing::Refused(why.clone()),
+                Decoded::Invalid(reason) => Outgoing::Refused(reason.clone()),
                 Decoded::Plain | Decoded::Row(..) => {
                     scored.next().unwrap_or_else(|| Outgoing::Refused("it was not scored".to_owned()))
                 }
@@ -109,8 +109,8 @@ impl<'a> Translator<'a> {
                     encoded_records.insert((id, row.record));
                     Outgoing::Message(value, outputs.headers)
                 }
-                Err(OutputError::Unavailable(why)) => return Err(why),
-                Err(OutputError::Unfit(why)) => Outgoing::Refused(why),
+                Err(OutputError::Unavailable(reason)) => return Err(reason),
+                Err(OutputError::Unfit(reason)) => Outgoing::Refused(reason),
                 Err(error) => {
                     if matches!(error, OutputError::Unregistered { .. }) {
                         unregistered.push(((id, row.record), error.clone()));
@@ -148,7 +148,8 @@ impl MessageScorer for Translator<'_> {
 
     fn warning(&self) -> Option<String> {
         let refusal = self.refusal.as_ref().filter(|(_, at)| at.elapsed() < WARNING_LASTS);
-        let refusal = refusal.map(|(why, _)| format!("some predictions go to the dead-letter topic: {why}"));
+        let refusal =
+            refusal.map(|(reason, _)| format!("some predictions go to the dead-letter topic: {reason}"));
         refusal.or_else(|| self.scorer.warning())
     }
 }

@@ -96,7 +96,8 @@ impl OutputSchemas {
         row: &DecodedRow,
         outputs: &RowOutputs,
     ) -> Result<Vec<u8>, OutputError> {
-        let unfit = |why: String| OutputError::Unfit(format!("the prediction cannot be written: {why}"));
+        let unfit =
+            |reason: String| OutputError::Unfit(format!("the prediction cannot be written: {reason}"));
         let declared = codec.declared_fields(row.record);
         let (fields, mut values) = output_fields(outputs, &declared, &row.kept_names).map_err(unfit)?;
         let schema = self.resolve(registry, codec, (id.clone(), row.record, fields))?;
@@ -213,10 +214,12 @@ impl OutputSchemas {
                     schema: schema.request().to_string(),
                 }
             }
-            RegistryError::Rejected(why) => OutputError::Refused(format!(
-                "the schema registry rejects the output schema for the subject {subject}: {why}"
+            RegistryError::Rejected(reason) => OutputError::Refused(format!(
+                "the schema registry rejects the output schema for the subject {subject}: {reason}"
             )),
-            RegistryError::Missing(why) | RegistryError::Unavailable(why) => OutputError::Unavailable(why),
+            RegistryError::Missing(reason) | RegistryError::Unavailable(reason) => {
+                OutputError::Unavailable(reason)
+            }
         })
     }
 }

@@ -119,7 +119,7 @@ impl RegistrySettings {
     pub(in crate::stream) fn new(properties: &BTreeMap<String, String>) -> Result<Option<Self>, RowsError> {
         let Some(urls) = properties.get(URL) else { return Ok(None) };
         for name in properties.keys().filter(|name| is_of_registry(name)) {
-            check_name(name).map_err(|why| refused(name, &why))?;
+            check_name(name).map_err(|reason| refused(name, &reason))?;
         }
         let get = |name: &str| properties.get(name).or_else(|| properties.get(&format!("{PREFIX}{name}")));
         for (name, wanted) in [(TRUSTSTORE_TYPE, TRUSTSTORE), (KEYSTORE_TYPE, KEYSTORE)] {
@@ -157,8 +157,8 @@ impl RegistrySettings {
             Some(value) => value.parse::<bool>().map_err(|_| refused(name, "must be true or false")),
         };
         if flag(USES_LATEST, false)? {
-            let why = "must be false, because the output schema follows from the model's signature";
-            return Err(refused(USES_LATEST, why));
+            let reason = "must be false, because the output schema follows from the model's signature";
+            return Err(refused(USES_LATEST, reason));
         }
         // Java users write the whole name of a class.
         let strategy = get(STRATEGY).map(|name| name.rsplit('.').next().unwrap_or_default());
@@ -229,8 +229,8 @@ fn pair(login: &str) -> Result<(String, String), RowsError> {
     Ok((user.to_owned(), password.to_owned()))
 }
 
-fn refused(name: &str, why: &str) -> RowsError {
-    RowsError::Refused(format!("{name} {why}"))
+fn refused(name: &str, reason: &str) -> RowsError {
+    RowsError::Refused(format!("{name} {reason}"))
 }
 
 #[cfg(test)]

@@ -243,7 +243,7 @@ impl Scene {
         self.warning = translator.warning();
         let result = |outgoing: Outgoing| match outgoing {
             Outgoing::Message(value, _) => Ok(value),
-            Outgoing::Refused(why) => Err(why),
+            Outgoing::Refused(reason) => Err(reason),
             Outgoing::Deletion => Ok(Vec::new()),
             Outgoing::Outputs(_) | Outgoing::TooLarge => panic!("it was not encoded"),
         };
@@ -375,13 +375,13 @@ fn a_refused_schema_costs_only_its_own_messages() {
     let message =
         scene.registry.message("in", "AVRO", &record("Paid", &[("amount", json!("double"))]), &AMOUNT);
     let results = scene.run(&[("v1", &message), ("v2", &message), ("v1", &message)]).unwrap();
-    let why =
+    let reason =
         "the schema registry rejects the output schema for the subject payment-scores-value: incompatible";
     assert_eq!(
         results.iter().map(|result| result.as_ref().err()).collect::<Vec<_>>(),
-        [None, Some(&why.to_owned()), None]
+        [None, Some(&reason.to_owned()), None]
     );
-    assert!(scene.warning.take().unwrap().ends_with(why));
+    assert!(scene.warning.take().unwrap().ends_with(reason));
 
     // If users register the schemas, the stream waits for them as long as that holds up no other version.
     scene.submission = SchemaSubmission::LookUp;
@@ -451,8 +451,8 @@ fn a_schema_that_cannot_be_read_makes_the_stream_wait() {
     ] {
         let mut scene = Scene::new(None);
         let message = scene.registry.message("in", kind, &schema, b"{}");
-        let why = scene.run(&[("v1", &message)]).unwrap_err();
-        assert!(why.starts_with("schema 100 cannot be read: ") && why.contains(expected), "{why}");
+        let reason = scene.run(&[("v1", &message)]).unwrap_err();
+        assert!(reason.starts_with("schema 100 cannot be read: ") && reason.contains(expected), "{reason}");
     }
 }
 

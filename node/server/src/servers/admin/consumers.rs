@@ -293,7 +293,7 @@ mod tests {
             ..Consumers::default()
         };
         let listing = Consumers { quality_classes: vec!["b".into(), "c".into()], ..Consumers::default() };
-        for (lists, is_by_name, consumers, wrong, warnings) in [
+        for (lists, is_by_name, consumers, invalid, warnings) in [
             (["b,c", "a,b,c"], Some(false), Consumers::default(), "pick it by its class, as in own[b]", 0),
             (["b,c", "a,b,c"], Some(true), Consumers::default(), "", 1),
             (["b,c", "a,c"], Some(false), Consumers::default(), "", 1),
@@ -307,7 +307,7 @@ mod tests {
         ] {
             let found = compared(lists, is_by_name, &consumers);
             assert!(
-                found.wrong.concat().ends_with(wrong) && found.wrong.is_empty() == wrong.is_empty(),
+                found.wrong.concat().ends_with(invalid) && found.wrong.is_empty() == invalid.is_empty(),
                 "{found:?}"
             );
             assert_eq!(found.warnings.len(), warnings, "{found:?}");

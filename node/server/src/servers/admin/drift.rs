@@ -70,7 +70,7 @@ pub(super) async fn compare(
     };
     let found =
         running.inference_log.compare_drift(request.model, question).await.map_err(|error| match error {
-            InferenceLogError::NothingRecorded(why) => Status::failed_precondition(why),
+            InferenceLogError::NothingRecorded(reason) => Status::failed_precondition(reason),
             other => other.into(),
         })?;
     let (version, reference) =

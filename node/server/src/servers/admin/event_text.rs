@@ -254,20 +254,22 @@ fn of_route(event: &RouteEvent, before: Option<&Weights>, label: &dyn Fn(Ordinal
 
 /// Uses the words of `starling rollout history`.
 fn of_rollout(event: &RolloutEvent, label: &dyn Fn(Ordinal) -> String) -> String {
-    let (happened, why): (Cow<'_, str>, &str) = match event {
+    let (happened, reason): (Cow<'_, str>, &str) = match event {
         RolloutEvent::RolloutStarted { .. } => ("started".into(), ""),
         RolloutEvent::RolloutPaused { .. } => ("paused".into(), ""),
         RolloutEvent::RolloutResumed { .. } => ("resumed".into(), ""),
         RolloutEvent::RolloutApproved { .. } => ("approved".into(), ""),
-        RolloutEvent::RolloutAdvanced { stage, why, .. } => (format!("stage {}", stage + 1).into(), why),
-        RolloutEvent::RolloutHeld { why, .. } => ("held".into(), why),
-        RolloutEvent::RolloutPublished { why, .. } => ("published".into(), why),
-        RolloutEvent::RolloutFinished { ending, why, .. } => (outcome_name(*ending).into(), why),
+        RolloutEvent::RolloutAdvanced { stage, why: reason, .. } => {
+            (format!("stage {}", stage + 1).into(), reason)
+        }
+        RolloutEvent::RolloutHeld { why: reason, .. } => ("held".into(), reason),
+        RolloutEvent::RolloutPublished { why: reason, .. } => ("published".into(), reason),
+        RolloutEvent::RolloutFinished { ending, why: reason, .. } => (outcome_name(*ending).into(), reason),
         RolloutEvent::RolloutMeasured { verdict, .. } => {
             (format!("measured: {}", verdict_text(verdict)).into(), "")
         }
         RolloutEvent::RolloutArmsSet { .. } => ("arms set".into(), ""),
-        RolloutEvent::RolloutArmsQuarantined { why, .. } => ("arms taken out".into(), why),
+        RolloutEvent::RolloutArmsQuarantined { why: reason, .. } => ("arms taken out".into(), reason),
         RolloutEvent::RolloutLearningDropped { rewards, .. } => {
             (format!("{rewards} rewards forgotten").into(), "")
         }
@@ -285,7 +287,7 @@ fn of_rollout(event: &RolloutEvent, label: &dyn Fn(Ordinal) -> String) -> String
         }
         _ => String::new(),
     };
-    format!("rollout {name}: {happened}{weights}{}", after_colon(why))
+    format!("rollout {name}: {happened}{weights}{}", after_colon(reason))
 }
 
 /// The name of such a resource is generated, and means little to users.
@@ -346,12 +348,12 @@ fn state(json: &str) -> String {
     let said: Value = serde_json::from_str(json).unwrap_or_default();
     let text = |field: &str| said[field].as_str().unwrap_or_default();
     let state = if text("state").is_empty() { "changed" } else { text("state") };
-    let why = if text("why").is_empty() { text("reason") } else { text("why") };
-    format!("{state}{}", after_colon(why))
+    let reason = if text("why").is_empty() { text("reason") } else { text("why") };
+    format!("{state}{}", after_colon(reason))
 }
 
-fn after_colon(why: &str) -> String {
-    if why.is_empty() { String::new() } else { format!(": {why}") }
+fn after_colon(reason: &str) -> String {
+    if reason.is_empty() { String::new() } else { format!(": {reason}") }
 }
 
 /// Joins the first few parts, and counts the others.

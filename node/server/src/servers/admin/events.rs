@@ -113,7 +113,7 @@ async fn send_newest(
     sender: &mpsc::Sender<Result<EventRecord, Status>>,
 ) -> Result<(), Status> {
     let running = node.running()?;
-    let began = Instant::now();
+    let started = Instant::now();
     let state = running.consensus.applied().state;
     let limit = (request.newest as usize).min(NEWEST_MAX);
     let first = if request.before_index == 0 { u64::MAX } else { request.before_index };
@@ -124,7 +124,7 @@ async fn send_newest(
     let mut failure = None;
     while let Some(before) = next
         && found.len() < limit
-        && began.elapsed() < timeout
+        && started.elapsed() < timeout
     {
         let state = Arc::clone(&state);
         let request = request.clone();
@@ -140,7 +140,7 @@ async fn send_newest(
             };
             is_wanted(record, &request, &state) && is_visible()
         };
-        let time_left = timeout.saturating_sub(began.elapsed());
+        let time_left = timeout.saturating_sub(started.elapsed());
         let older = match page_back(running, oldest..before, limit - found.len(), time_left, is_wanted).await
         {
             Ok(older) => older,

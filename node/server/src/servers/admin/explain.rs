@@ -108,9 +108,10 @@ fn parameters(texts: &BTreeMap<String, String>) -> ParameterMap {
 fn metadata(texts: &BTreeMap<String, String>) -> Result<HeaderMap, Status> {
     let mut headers = HeaderMap::with_capacity(texts.len());
     for (name, text) in texts {
-        let wrong = || Status::invalid_argument(format!("metadata.{name}: is no name and text of metadata"));
-        let header: HeaderName = name.parse().map_err(|_| wrong())?;
-        headers.insert(header, HeaderValue::from_str(text).map_err(|_| wrong())?);
+        let invalid =
+            || Status::invalid_argument(format!("metadata.{name}: is no name and text of metadata"));
+        let header: HeaderName = name.parse().map_err(|_| invalid())?;
+        headers.insert(header, HeaderValue::from_str(text).map_err(|_| invalid())?);
     }
     Ok(headers)
 }

@@ -178,7 +178,7 @@ async fn asked_again(
         Some(request) if !cases.decisions.is_empty() => Ok((request, cases.decisions.len() as u32)),
         _ => Err(Status::failed_precondition(match cases.unfit.as_str() {
             "" => format!("the inference log has no predictions of model '{}'", model.name),
-            why => format!("what was recorded does not fit version {}: {why}", version.label),
+            reason => format!("what was recorded does not fit version {}: {reason}", version.label),
         })),
     }
 }

@@ -116,7 +116,7 @@ async fn settled(
 fn held_up(route: &Route) -> String {
     let waits_for = route.fence.as_ref().map(|fence| &fence.waits_for[..]).unwrap_or_default();
     let nodes: Vec<String> =
-        waits_for.iter().map(|PendingNode { node, why }| format!("node {node} ({why})")).collect();
+        waits_for.iter().map(|PendingNode { node, why: reason }| format!("node {node} ({reason})")).collect();
     if nodes.is_empty() { String::new() } else { format!(": it waits for {}", nodes.join(", ")) }
 }
 

@@ -33,7 +33,7 @@ pub(super) async fn steer(
 ) -> Result<SteerJobResponse, Status> {
     let decide = |job: &Resource, state: &State| {
         let runs = runs_of(job);
-        let refused = |why: &str| Status::failed_precondition(format!("{} {why}", job.key));
+        let refused = |reason: &str| Status::failed_precondition(format!("{} {reason}", job.key));
         let (run, details) = match request.action() {
             Action::Run
                 if spec_of::<Job>(job).is_some_and(|job| job.is_stream()) && active_run(&runs).is_some() =>
@@ -78,9 +78,9 @@ pub(super) async fn start(
         let start =
             start::decide(resource, &job, request, (state.resources.details(), current), Timestamp::now());
         let start = start.map_err(|error| match error {
-            StartError::Invalid(why) => Status::invalid_argument(why),
-            StartError::Conflict(why) => Status::failed_precondition(why),
-            StartError::Full(why) => Status::resource_exhausted(why),
+            StartError::Invalid(reason) => Status::invalid_argument(reason),
+            StartError::Conflict(reason) => Status::failed_precondition(reason),
+            StartError::Full(reason) => Status::resource_exhausted(reason),
         })?;
         let joined = start.updates.is_empty();
         let warning = start.warning.unwrap_or_default();
@@ -121,8 +121,8 @@ pub(super) async fn cancel(
 }
 
 fn cancellation(caller: &Caller, job: &Resource, run: &StoredRun) -> ResourceCommand {
-    let why = format!("{}{CANCELLED_IT}", caller.principal.as_str());
-    ResourceCommand::SetDetails { details: vec![cancel_run(job, run, &why)] }
+    let reason = format!("{}{CANCELLED_IT}", caller.principal.as_str());
+    ResourceCommand::SetDetails { details: vec![cancel_run(job, run, &reason)] }
 }
 
 /// Decides on the newest state of a job, and again if that has changed before the command was written. Also returns the

@@ -183,8 +183,8 @@ async fn open(
 }
 
 fn problem(node_id: NodeId, status: &Status) -> LogsResponse {
-    let SilentNode { node_id, why } = silent_node(node_id, status);
-    LogsResponse { node_id, problem: why, ..LogsResponse::default() }
+    let SilentNode { node_id, why: reason } = silent_node(node_id, status);
+    LogsResponse { node_id, problem: reason, ..LogsResponse::default() }
 }
 
 /// Sorts lines by their time and drops the oldest ones beyond `wanted`; 0: none. Problems come first.

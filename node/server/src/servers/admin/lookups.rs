@@ -80,7 +80,9 @@ pub(super) async fn check_put(
             let conflict =
                 |(model, inputs): (String, Inputs)| Some((inputs.conflict_with(name, &lookup)?, model));
             match models_using(&state, name).into_iter().find_map(conflict) {
-                Some((why, model)) => Err(Status::failed_precondition(format!("model '{model}': {why}"))),
+                Some((reason, model)) => {
+                    Err(Status::failed_precondition(format!("model '{model}': {reason}")))
+                }
                 None => Ok(()),
             }
         }
@@ -92,8 +94,8 @@ pub(super) async fn check_put(
                 require_lookups(&inputs, &state)?;
             }
             let Some(model) = state.models.get(name) else { return Ok(()) };
-            if let Some(why) = inputs.unfit_default(&RequestSchema::from_state(&state, model, None)) {
-                return Err(Status::invalid_argument(why));
+            if let Some(reason) = inputs.unfit_default(&RequestSchema::from_state(&state, model, None)) {
+                return Err(Status::invalid_argument(reason));
             }
             require_unsent(running, &state, key, &inputs, timeout).await
         }
@@ -132,9 +134,10 @@ fn require_lookups(inputs: &Inputs, state: &State) -> Result<(), Status> {
             let problem = format!("there is no lookup '{name}'; declare it with `kind: Lookup` first{meant}");
             return Err(Status::failed_precondition(problem));
         };
-        if let Some(why) = spec_of::<Lookup>(resource).and_then(|lookup| inputs.conflict_with(name, &lookup))
+        if let Some(reason) =
+            spec_of::<Lookup>(resource).and_then(|lookup| inputs.conflict_with(name, &lookup))
         {
-            return Err(Status::failed_precondition(why));
+            return Err(Status::failed_precondition(reason));
         }
     }
     Ok(())

@@ -128,11 +128,11 @@ pub(super) fn client(running: &RunningNode, node_id: NodeId) -> Result<OtherNode
 }
 
 pub(super) fn silent_node(node_id: NodeId, status: &Status) -> SilentNode {
-    let why = match status.code() {
+    let reason = match status.code() {
         Code::Unimplemented => "it runs an earlier version of Starling",
         _ => status.message(),
     };
-    SilentNode { node_id: node_id.get(), why: why.to_owned() }
+    SilentNode { node_id: node_id.get(), why: reason.to_owned() }
 }
 
 /// Answers other nodes, which have checked their caller's token.

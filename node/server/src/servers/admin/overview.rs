@@ -107,9 +107,9 @@ async fn survey(
         findings.extend(other_cluster(running).await);
     }
     if let Err(error) = &reports {
-        let why = format!("no data: {error}");
+        let reason = format!("no data: {error}");
         let command = "starling cluster status".to_owned();
-        findings.push(Problem::new("requestRate", ObjectRef::Traffic, why, command));
+        findings.push(Problem::new("requestRate", ObjectRef::Traffic, reason, command));
     }
     let leader_unix_us = running.consensus.status().leader.and_then(|leader| clock_of(leader, heard));
     let totals = OverviewResponse { leader_unix_us, ..counted(&state, &live, known, (models, only)) };
@@ -181,10 +181,10 @@ async fn other_cluster(running: &RunningNode) -> Option<Problem> {
 fn broken_links(running: &RunningNode) -> Vec<Problem> {
     let finding = |(from, to): &(NodeId, NodeId)| {
         let address = running.peers.address(*to).map(|address| format!(" at {address}")).unwrap_or_default();
-        let why = format!(
+        let reason = format!(
             "it cannot connect to node {to}{address}; both are healthy, so check the network between them"
         );
-        Problem::new("linkDown", ObjectRef::Node(*from), why, format!("starling describe node {from}"))
+        Problem::new("linkDown", ObjectRef::Node(*from), reason, format!("starling describe node {from}"))
     };
     let links = running.peers.health().borrow().broken_links.clone();
     links.iter().map(finding).collect()
@@ -261,9 +261,9 @@ fn with_context_of<T>(
 
 /// Finding for a node without a quorum.
 fn cut_off(way_out: &str) -> Problem {
-    let why = format!("writes are refused, but predictions are still served. {way_out}");
+    let reason = format!("writes are refused, but predictions are still served. {way_out}");
     let command = "starling cluster status".to_owned();
-    Problem::new("quorumLost", ObjectRef::Cluster, why, command).with_severity(Severity::Critical)
+    Problem::new("quorumLost", ObjectRef::Cluster, reason, command).with_severity(Severity::Critical)
 }
 
 /// Requests of the last minute to one node, for the models that are meant.

@@ -92,12 +92,13 @@ pub(super) async fn push(
         Vec::new()
     };
     let ranking = Ranking::from_model(&state, announced.model.as_str());
-    let by_label =
-        ranking.map_or(Ok(None), |ranking| ranking.check_version(&signature, &classes)).map_err(|why| {
+    let by_label = ranking.map_or(Ok(None), |ranking| ranking.check_version(&signature, &classes)).map_err(
+        |reason| {
             Status::invalid_argument(format!(
-                "the model has `rank`, and this version cannot be ranked: {why}"
+                "the model has `rank`, and this version cannot be ranked: {reason}"
             ))
-        })?;
+        },
+    )?;
     let notice = notice.unwrap_or_default();
     if !notice.is_empty() {
         let label = announced.label.as_ref().map(ToString::to_string);

@@ -134,11 +134,11 @@ async fn measure(
             Ok(response) => return Ok(response.into_inner()),
             Err(status) if matches!(status.code(), Code::PermissionDenied | Code::Unimplemented) => {}
             Err(status) if status.code() == Code::Unavailable => {
-                let why = format!(
+                let reason = format!(
                     "this node may not read {address}, and node {node_id} failed: {}",
                     status.message()
                 );
-                unavailable = Some(Status::unavailable(why));
+                unavailable = Some(Status::unavailable(reason));
             }
             Err(status) => return Err(Status::new(status.code(), status.message())),
         }
@@ -216,7 +216,7 @@ fn status(error: QualityError) -> Status {
             super::invalid(error)
         }
         // The cause may be the label table, which the usual message about the inference log would hide.
-        QualityError::Record(InferenceLogError::Failed(why)) => Status::unavailable(why),
+        QualityError::Record(InferenceLogError::Failed(reason)) => Status::unavailable(reason),
         QualityError::Record(error) => error.into(),
     }
 }

@@ -134,8 +134,8 @@ mod tests {
             found(&things, &State::default(), &ModelPatterns::default())
         };
         assert!(found(&["model/eta", "node/7", "node/x", "job/a b"]).is_ok_and(|found| found.is_empty()));
-        for wrong in [&["eta"][..], &["alert/errors"], &["model/eta"; 101]] {
-            assert!(found(wrong).is_err(), "{wrong:?}");
+        for invalid in [&["eta"][..], &["alert/errors"], &["model/eta"; 101]] {
+            assert!(found(invalid).is_err(), "{invalid:?}");
         }
     }
 }

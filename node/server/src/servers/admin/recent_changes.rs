@@ -38,9 +38,9 @@ pub(super) async fn add(
     state: &Arc<State>,
     problems: &mut [Problem],
 ) {
-    let began = Instant::now();
+    let started = Instant::now();
     for Problem { subject, finding } in problems {
-        if began.elapsed() > SEARCH_MAX {
+        if started.elapsed() > SEARCH_MAX {
             return;
         }
         if finding.signal == "rolloutHeld" {

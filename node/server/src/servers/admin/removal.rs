@@ -124,7 +124,7 @@ async fn carry_out(
     }
     let mut risks = at_risk(member, &holdings);
     risks.extend(
-        handed_over.clone().and_then(Result::err).map(|why| format!("its handover has failed: {why}")),
+        handed_over.clone().and_then(Result::err).map(|reason| format!("its handover has failed: {reason}")),
     );
     let notice = risks.join("; ");
     if if_safe && !risks.is_empty() {
@@ -200,11 +200,14 @@ fn loses_rows(log: &LogHoldings) -> bool {
 fn at_risk(member: NodeId, UnreplicatedData { log, versions, events }: &UnreplicatedData) -> Vec<String> {
     let mut risks = Vec::new();
     if loses_rows(log) {
-        let why = match log.handed_over {
+        let reason = match log.handed_over {
             None => format!("node {member} has not handed over its inference log"),
             Some(_) => format!("no running node has the inference log that node {member} has handed over"),
         };
-        risks.push(format!("{why}, so logged predictions and labels of {} may be lost", listed(&log.models)));
+        risks.push(format!(
+            "{reason}, so logged predictions and labels of {} may be lost",
+            listed(&log.models)
+        ));
     }
     if !versions.is_empty() {
         risks.push(format!(

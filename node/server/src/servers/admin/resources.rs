@@ -302,8 +302,8 @@ async fn add_current_values(
     for detail in details.iter_mut().filter(|detail| is_visible(&detail.about)) {
         let Ok(serde_json::Value::Object(mut fields)) = serde_json::from_str(&detail.json) else { continue };
         let Some(recorded) = fields.remove("why") else { continue };
-        let why = current.describe(&detail.about, recorded.as_str().unwrap_or_default());
-        fields.extend([("why".to_owned(), why.into()), ("recorded".to_owned(), recorded)]);
+        let reason = current.describe(&detail.about, recorded.as_str().unwrap_or_default());
+        fields.extend([("why".to_owned(), reason.into()), ("recorded".to_owned(), recorded)]);
         detail.json = serde_json::Value::Object(fields).to_string();
     }
 }
@@ -458,11 +458,11 @@ async fn send_newest(
     sender: &Sender<Result<ResourceChange>>,
 ) -> Result<()> {
     let running = node.running()?;
-    let began = Instant::now();
+    let started = Instant::now();
     let mut left = request.newest as usize;
     let mut next = Some(LogIndex::new(u64::MAX));
     while let Some(before) = next.filter(|before| left > 0 && before.get() > request.after_index + 1) {
-        if began.elapsed() >= timeout {
+        if started.elapsed() >= timeout {
             let reached = format!("{timeout:?} were enough to search back to log index {before}");
             return Err(Status::deadline_exceeded(reached));
         }
@@ -475,7 +475,7 @@ async fn send_newest(
         };
         let within = LogIndex::new(request.after_index + 1)..before;
         let older =
-            page_back(running, within, left, timeout.saturating_sub(began.elapsed()), has_any).await?;
+            page_back(running, within, left, timeout.saturating_sub(started.elapsed()), has_any).await?;
         next = older.before;
         let of_record = |record| changes(record, Scope { state: &state, models }, &is_wanted);
         let mut found = Vec::from_iter(older.records.iter().flat_map(of_record));

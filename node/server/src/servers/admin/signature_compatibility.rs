@@ -124,9 +124,9 @@ async fn require_ready_callers(
             route.weights.iter().any(|(named, weight)| *named == version.ordinal && weight.get() > 0);
         let is_unproven = recent.drawn.requests == 0 && changes.adds_inputs() && !has_traffic;
         let unproven = || format!("no request in {WINDOW_TEXT} shows that callers send the new inputs");
-        if let Some(why) = changes.obstacle(&recent).or_else(|| is_unproven.then(unproven)) {
+        if let Some(reason) = changes.obstacle(&recent).or_else(|| is_unproven.then(unproven)) {
             return Err(Status::failed_precondition(format!(
-                "version '{}' cannot answer the requests of '{}': {}; {why}; {WAY_OUT}",
+                "version '{}' cannot answer the requests of '{}': {}; {reason}; {WAY_OUT}",
                 version.label,
                 live.label,
                 differences(&live.signature, &version.signature)

@@ -190,8 +190,8 @@ pub(super) async fn check_here(
         worker_process::run(COMMAND, None, &work, None, Duration::from_millis(request.timeout_ms), on_line)
             .await;
     let SchemaCheckReply { refusal, failure, warnings } = reply.unwrap_or_else(|| {
-        let why = ended.err().map_or_else(|| "it reported nothing".to_owned(), |error| error.to_string());
-        SchemaCheckReply { failure: format!("the check has failed: {why}"), ..SchemaCheckReply::default() }
+        let reason = ended.err().map_or_else(|| "it reported nothing".to_owned(), |error| error.to_string());
+        SchemaCheckReply { failure: format!("the check has failed: {reason}"), ..SchemaCheckReply::default() }
     });
     Ok(CheckStreamSchemasResponse { refusal, failure, warnings })
 }

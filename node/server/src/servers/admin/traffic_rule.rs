@@ -92,11 +92,11 @@ pub(super) async fn propose(
         let open = Vec::from_iter(verdicts.iter().filter(is_open).map(|(ordinal, _)| *ordinal));
         if let Some(&awaited) = open.first() {
             if Instant::now() >= deadline {
-                let why = format!(
+                let reason = format!(
                     "it is not loaded after {:?} (config key `load_timeout`)",
                     node.settings.load_timeout
                 );
-                return Err(refusal(&model, awaited, &why));
+                return Err(refusal(&model, awaited, &reason));
             }
             if open.iter().all(|ordinal| tried.contains(ordinal)) {
                 tokio::time::sleep(LOOK_AGAIN).await;
@@ -107,8 +107,8 @@ pub(super) async fn propose(
             continue;
         }
         for (ordinal, verdict) in &verdicts {
-            if let Availability::Lost(why) = verdict {
-                return Err(refusal(&model, *ordinal, why));
+            if let Availability::Lost(reason) = verdict {
+                return Err(refusal(&model, *ordinal, reason));
             }
         }
         let in_place =
@@ -186,8 +186,8 @@ async fn in_place(
         Ok(_) => "the earlier traffic split is restored".to_owned(),
         Err(status) => format!("the earlier traffic split was not restored: {}", status.message()),
     };
-    let why = match verdict {
-        Availability::Lost(why) => why,
+    let reason = match verdict {
+        Availability::Lost(reason) => reason,
         _ => format!("it is not loaded after {:?} (config key `load_timeout`)", node.settings.load_timeout),
     };
     let label = label(&model, ordinal);
@@ -198,7 +198,7 @@ async fn in_place(
         "a version has not loaded in the place of the live one"
     );
     Err(Status::failed_precondition(format!(
-        "version '{label}' of model '{name}' has not loaded in the place of the live version, and {restored}: {why}"
+        "version '{label}' of model '{name}' has not loaded in the place of the live version, and {restored}: {reason}"
     )))
 }
 
@@ -305,9 +305,9 @@ async fn recall(
         .map_err(|_| Status::unavailable("this node is stopping; ask another one"))
 }
 
-fn refusal(model: &Model, ordinal: Ordinal, why: &str) -> Status {
+fn refusal(model: &Model, ordinal: Ordinal, reason: &str) -> Status {
     Status::failed_precondition(format!(
-        "version '{}' of model '{}' cannot answer, so the traffic stays as it is: {why}; with `route set` and `rollout promote`, `abort` or `undo`, {OVERRIDE}",
+        "version '{}' of model '{}' cannot answer, so the traffic stays as it is: {reason}; with `route set` and `rollout promote`, `abort` or `undo`, {OVERRIDE}",
         label(model, ordinal),
         model.name
     ))

@@ -215,7 +215,7 @@ mod tests {
     /// A body that has delivered these pieces and is waiting for more.
     fn call(
         takes_stream: bool,
-        patience: Duration,
+        timeout: Duration,
         admission: &Arc<Admission>,
         pieces: &[&[u8]],
     ) -> CallBody<impl HttpBody<Data = Bytes, Error = std::convert::Infallible> + Unpin + use<>> {
@@ -229,7 +229,7 @@ mod tests {
             held_back: None,
             kept_bytes: 0,
             waiting: ReadTimer::default(),
-            patience,
+            patience: timeout,
             admission: Some(Arc::clone(admission)),
         }
     }
@@ -279,10 +279,10 @@ mod tests {
 
     #[tokio::test]
     async fn who_sends_half_a_message_is_given_up_and_who_rests_between_two_is_not() {
-        let patience = Duration::from_millis(20);
+        let timeout = Duration::from_millis(20);
         let whole = message(20);
         let stalled = |takes_stream, pieces: &[&[u8]]| {
-            let mut body = call(takes_stream, patience, &admission(), pieces);
+            let mut body = call(takes_stream, timeout, &admission(), pieces);
             async move { while body.frame().await.expect("it does not end").is_ok() {} }
         };
         stalled(true, &[&whole, &whole[..9]]).await;
@@ -290,7 +290,7 @@ mod tests {
         stalled(false, &[&whole]).await;
         stalled(false, &[]).await;
         for resting in [&[][..], &[&whole[..9], &whole[9..]], &[&whole, &whole]] {
-            let rest = tokio::time::timeout(5 * patience, stalled(true, resting)).await;
+            let rest = tokio::time::timeout(5 * timeout, stalled(true, resting)).await;
             assert!(rest.is_err(), "{resting:?}");
         }
     }

@@ -119,8 +119,8 @@ pub(super) async fn ready(State(node): State<Arc<Node>>, target: ModelPath) -> R
         Ok(true) => Ok(json_response(StatusCode::OK, &json!({ "name": target.model, "ready": true }))),
         Ok(false) => {
             let missing = describe_missing(&inference.missing_versions(Some(&target.model)));
-            let why = missing.map(|missing| format!(": {missing}")).unwrap_or_default();
-            let text = format!("model '{}' is not ready on this node{why}", target.model);
+            let reason = missing.map(|missing| format!(": {missing}")).unwrap_or_default();
+            let text = format!("model '{}' is not ready on this node{reason}", target.model);
             Err(RestError::new(StatusCode::SERVICE_UNAVAILABLE, text))
         }
         Err(InferError::NotFound(text)) => Err(RestError::new(StatusCode::NOT_FOUND, text)),

@@ -43,16 +43,16 @@ impl ExportedTotals {
         self.histograms.extend(newer.histograms);
     }
 
-    /// Subtracts these totals, which were exported at `began`, from newer ones. A total that has become
+    /// Subtracts these totals, which were exported at `started`, from newer ones. A total that has become
     /// smaller was counted anew, and stays as it is.
-    pub(super) fn subtract_from(&self, totals: &mut [Metric], began: u64) {
+    pub(super) fn subtract_from(&self, totals: &mut [Metric], started: u64) {
         let delta = AggregationTemporality::Delta.into();
         for Metric { name, data, .. } in totals {
             match data {
                 Some(Data::Sum(sum)) => {
                     sum.aggregation_temporality = delta;
                     for point in &mut sum.data_points {
-                        point.start_time_unix_nano = began;
+                        point.start_time_unix_nano = started;
                         let before = self.sums.get(&key(name, &point.attributes));
                         if let (Some(Value::AsDouble(total)), Some(before)) = (&mut point.value, before)
                             && *before <= *total
@@ -64,7 +64,7 @@ impl ExportedTotals {
                 Some(Data::Histogram(histogram)) => {
                     histogram.aggregation_temporality = delta;
                     for point in &mut histogram.data_points {
-                        point.start_time_unix_nano = began;
+                        point.start_time_unix_nano = started;
                         let before = self.histograms.get(&key(name, &point.attributes));
                         if let Some(before) = before.filter(|before| before.count <= point.count) {
                             subtract(before, point);

@@ -65,7 +65,7 @@ impl Exporter {
     /// Also returns the beginning of the way for lines of the log, and what is wrong with the variables.
     pub fn from_environment() -> (Self, Option<LogExportLayer>, Vec<String>) {
         let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
-        let (settings, wrong) =
+        let (settings, invalid) =
             OtlpSettings::read(std::env::vars_os().map(|(name, value)| (text(name), text(value))));
         let (tracer, spans) = match &settings.traces {
             Some(_) => {
@@ -84,9 +84,9 @@ impl Exporter {
             .as_ref()
             .map(|_| LogExportLayer::new(settings.log_batching.queue_size, dropped(TelemetrySignal::Logs)))
             .unzip();
-        let began = Clock::read().unix_nanos;
+        let started = Clock::read().unix_nanos;
         let tasks = ExportTasks::default();
-        (Self { settings, tracer, spans, lines: waiting, began, tasks }, lines, wrong)
+        (Self { settings, tracer, spans, lines: waiting, began: started, tasks }, lines, invalid)
     }
 
     /// `None` if no traces are exported.
@@ -96,7 +96,7 @@ impl Exporter {
 
     /// Exports until [`ExportTasks::finish`] is called. `instance` is the address of this node's metrics.
     pub fn start(self, node: &Arc<Node>, instance: &str) {
-        let Self { settings, spans, lines, began, tasks, .. } = self;
+        let Self { settings, spans, lines, began: started, tasks, .. } = self;
         let resource = attributes::resource(instance, &settings.resource);
         if let Some((target, spans)) = settings.traces.zip(spans) {
             let resource = resource.clone();
@@ -126,7 +126,7 @@ impl Exporter {
             let totals = Totals {
                 node: Arc::clone(node),
                 resource,
-                began,
+                began: started,
                 interval: settings.metric_interval,
                 is_delta: settings.is_delta,
             };

@@ -69,7 +69,7 @@ impl Tracer {
     pub(crate) fn begin(
         &self,
         headers: &HeaderMap,
-        began: Instant,
+        started: Instant,
         work: impl FnOnce() -> SpanWork,
     ) -> Option<Box<OpenSpan>> {
         let caller = self.propagators.iter().rev().find_map(|propagator| propagator.extract(headers));
@@ -78,7 +78,7 @@ impl Tracer {
         let has_state = self.propagators.contains(&Propagator::TraceContext)
             && Propagator::TraceContext.extract(headers).is_some_and(|w3c| w3c.trace_id == caller.trace_id);
         let state = if has_state { trace_state(headers) } else { None };
-        Some(self.spans.begin(caller, state, began, work()))
+        Some(self.spans.begin(caller, state, started, work()))
     }
 }
 

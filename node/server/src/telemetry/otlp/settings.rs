@@ -384,8 +384,8 @@ mod tests {
 
     /// Returns the addresses for traces, metrics and logs.
     fn addresses(variables: &[(&str, &str)]) -> [String; 3] {
-        let (settings, wrong) = read(variables);
-        assert_eq!(wrong, [""; 0]);
+        let (settings, invalid) = read(variables);
+        assert_eq!(invalid, [""; 0]);
         [settings.traces, settings.metrics, settings.logs]
             .map(|target| target.map(|target| target.url.to_string()).unwrap_or_default())
     }
@@ -490,7 +490,7 @@ mod tests {
 
     #[test]
     fn headers_and_attributes_are_decoded_and_the_service_name_wins() {
-        let (settings, wrong) = read(&[
+        let (settings, invalid) = read(&[
             ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://collector:4318"),
             ("OTEL_EXPORTER_OTLP_HEADERS", "api-key=abc%3D, X-Team = risk"),
             ("OTEL_EXPORTER_OTLP_LOGS_HEADERS", "api-key=logs"),
@@ -500,7 +500,7 @@ mod tests {
             ("OTEL_RESOURCE_ATTRIBUTES", "team=risk%20eu,service.name=old"),
             ("OTEL_SERVICE_NAME", "churn"),
         ]);
-        assert_eq!(wrong, [""; 0]);
+        assert_eq!(invalid, [""; 0]);
         let traces = settings.traces.unwrap();
         let metrics = settings.metrics.unwrap();
         let logs = settings.logs.unwrap();
@@ -516,7 +516,7 @@ mod tests {
 
     #[test]
     fn what_is_wrong_is_left_out_and_said_once_without_its_value() {
-        let (settings, wrong) = read(&[
+        let (settings, invalid) = read(&[
             ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://collector:4318"),
             ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "collector:4318"),
             ("OTEL_EXPORTER_OTLP_HEADERS", "my secret"),
@@ -527,7 +527,7 @@ mod tests {
         assert_eq!(settings.traces.unwrap().url.as_str(), "http://collector:4318/v1/traces");
         assert_eq!(settings.metric_interval, Duration::from_secs(60));
         assert_eq!(
-            wrong,
+            invalid,
             [
                 "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT is left out, since it is not an address that begins with http:// or https://",
                 "OTEL_EXPORTER_OTLP_HEADERS is left out, since it is not a list of name=value with names of headers",

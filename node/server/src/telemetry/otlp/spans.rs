@@ -137,14 +137,14 @@ mod tests {
     use super::*;
 
     fn span(work: SpanWork, code: i32) -> Span {
-        let began = Instant::now();
+        let started = Instant::now();
         Span {
             trace_id: 0x0102_0304_0506_0708_090a_0b0c_0d0e_0f10,
             span_id: 0x0102_0304_0506_0708,
             parent_id: 0x0b0c_0d0e_0f10_1112,
             trace_state: None,
-            began,
-            ended: began + Duration::from_micros(1_500),
+            began: started,
+            ended: started + Duration::from_micros(1_500),
             work,
             routed: None,
             code: Some(code),

@@ -147,7 +147,7 @@ fn as_loss(ideal: Ideal, Estimate { value, low, high }: Estimate) -> Estimate {
 
 fn why_unknown<'a>(group: &'a QualityGroup, metric: &str) -> Option<&'a str> {
     let known = group.metrics.iter().find(|known| known.name == metric)?;
-    Some(known.unknown.as_str()).filter(|why| !why.is_empty())
+    Some(known.unknown.as_str()).filter(|reason| !reason.is_empty())
 }
 
 pub(super) fn number(metric: &str, value: f64) -> String {
@@ -319,8 +319,8 @@ fn by_version(versions: &[QualityGroup], metrics: &[(&str, &str)]) -> Markup {
             }
         }
         @for (name, title) in metrics {
-            @if let Some((group, why)) = versions.iter().find_map(|group| Some((group, why_unknown(group, name)?))) {
-                p.more.soft.long { (title) " of " (group.version) " is unknown: " (why) }
+            @if let Some((group, reason)) = versions.iter().find_map(|group| Some((group, why_unknown(group, name)?))) {
+                p.more.soft.long { (title) " of " (group.version) " is unknown: " (reason) }
             }
         }
         @if versions.len() > 1 {

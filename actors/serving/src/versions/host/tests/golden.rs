@@ -29,11 +29,11 @@ fn folder_with(third_output: f64) -> tempfile::TempDir {
 async fn a_version_whose_samples_do_not_hold_is_not_loaded() {
     let host = host().await;
     let signature = Arc::new(inspect(&model_file("matmul")).unwrap());
-    let wrong = folder_with(3.5);
+    let invalid = folder_with(3.5);
     let load = |path: &Path| {
         host.load(key("matmul"), path.to_owned(), Arc::clone(&signature), VersionSettings::default())
     };
-    let error = load(wrong.path()).await.err().unwrap().to_string();
+    let error = load(invalid.path()).await.err().unwrap().to_string();
     assert_eq!(error, format!("version 1 of model 'matmul' cannot be loaded: {DIFFERENCE}"));
     assert!(host.all().is_empty());
 

@@ -67,8 +67,8 @@ async fn a_process_that_dies_costs_no_request() {
     eventually("it is well again", || version.pause().is_none()).await;
 
     let error = answer(&version, 0).await.unwrap_err().to_string();
-    let why = "it is not tried again: its process has ended: exit status: 2";
-    assert!(error.ends_with(why), "{error}");
+    let reason = "it is not tried again: its process has ended: exit status: 2";
+    assert!(error.ends_with(reason), "{error}");
 }
 
 #[tokio::test]

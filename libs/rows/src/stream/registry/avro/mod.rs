@@ -111,7 +111,7 @@ impl Record {
         if !record.inputs.is_empty() {
             record
                 .decoder(1)
-                .map_err(|why| format!("a field that feeds the model cannot be decoded: {why}"))?;
+                .map_err(|reason| format!("a field that feeds the model cannot be decoded: {reason}"))?;
         }
         Ok(record)
     }
@@ -145,7 +145,7 @@ impl Record {
     fn each_as_json(&self, values: &[&[u8]]) -> Vec<Result<Vec<u8>, String>> {
         match self.inputs_as_json(values) {
             Ok(rows) => rows.into_iter().map(|row| Ok(with_placeholders(row, &self.placeholders))).collect(),
-            Err(why) if values.len() < 2 => values.iter().map(|_| Err(why.clone())).collect(),
+            Err(reason) if values.len() < 2 => values.iter().map(|_| Err(reason.clone())).collect(),
             Err(_) => {
                 let (first, second) = values.split_at(values.len() / 2);
                 [self.each_as_json(first), self.each_as_json(second)].concat()
@@ -170,7 +170,7 @@ impl Codec for Avro {
                 match (json, &mut rows[place]) {
                     (Ok(json), Ok(Some(row))) => row.inputs = json,
                     (Ok(_), _) => {}
-                    (Err(why), row) => *row = Err(why),
+                    (Err(reason), row) => *row = Err(reason),
                 }
             }
         }

@@ -39,8 +39,8 @@ impl JsonSchema {
     ) -> Result<Self, String> {
         let document: Value = serde_json::from_str(&schema.text).map_err(|error| error.to_string())?;
         let validator = validates.then(|| Validator::new(&document, &schema.references)).transpose();
-        let validator =
-            validator.map_err(|why| format!("{why}; json.fail.invalid.schema=false turns validation off"))?;
+        let validator = validator
+            .map_err(|reason| format!("{reason}; json.fail.invalid.schema=false turns validation off"))?;
         let mut kept = schema::row(&document, &selection.path);
         kept.retain(|name| selection.keeps(name));
         let kept_names = kept.properties.keys().cloned().collect();
@@ -54,7 +54,7 @@ impl JsonSchema {
             let finite = || String::from_utf8_lossy(value).replace("NaN", "0").replace("Infinity", "1e308");
             let validated =
                 if is_json { validator.validate(value) } else { validator.validate(finite().as_bytes()) };
-            validated.map_err(|why| format!("it does not fit its JSON Schema: {why}"))?;
+            validated.map_err(|reason| format!("it does not fit its JSON Schema: {reason}"))?;
         }
         let message = if is_json { Cow::Borrowed(value) } else { Cow::Owned(as_json(value)) };
         let row = if self.selection.path.is_empty() {
@@ -112,7 +112,7 @@ impl Codec for JsonSchema {
         // Validating the output too guarantees that no consumer gets a message which breaks its schema.
         let validator =
             self.validator.as_ref().map(|_| Validator::new(&document, &self.references)).transpose();
-        let validator = validator.map_err(|why| format!("the output schema is not valid: {why}"))?;
+        let validator = validator.map_err(|reason| format!("the output schema is not valid: {reason}"))?;
         let names: Vec<String> = outputs.keys().cloned().collect();
         let encode = move |row: &DecodedRow, values: &[Value]| {
             let values: Vec<Vec<u8>> = values.iter().map(|value| value.to_string().into_bytes()).collect();
@@ -123,7 +123,7 @@ impl Codec for JsonSchema {
             if let Some(validator) = &validator {
                 validator
                     .validate(&message)
-                    .map_err(|why| format!("it does not fit the output schema: {why}"))?;
+                    .map_err(|reason| format!("it does not fit the output schema: {reason}"))?;
             }
             Ok(message)
         };

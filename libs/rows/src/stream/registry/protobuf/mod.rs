@@ -240,7 +240,7 @@ impl Record {
 
 impl Codec for Protobuf {
     fn decode(&mut self, values: &[&[u8]]) -> Vec<DecodeResult> {
-        let mismatch = |why: String| format!("it does not fit its Protobuf schema: {why}");
+        let mismatch = |reason: String| format!("it does not fit its Protobuf schema: {reason}");
         values.iter().map(|value| self.decode_one(value).map_err(mismatch)).collect()
     }
 
@@ -262,7 +262,7 @@ impl Codec for Protobuf {
         outputs: &OutputFields,
         variant: SchemaVariant<'_>,
     ) -> Result<(NewSchema, Encoder), String> {
-        let unfit = |why: String| format!("the outputs do not fit into Protobuf: {why}");
+        let unfit = |reason: String| format!("the outputs do not fit into Protobuf: {reason}");
         let row = &self.records.get(record).ok_or("the type of the row is unknown")?.descriptor;
         let keeps = |name: &str| self.selection.keeps(name);
         let output_type = schema::output_type(row, &identifier(variant.topic), keeps, outputs);

@@ -127,27 +127,27 @@ fn happening(record: &HistoryRecord, event: &RolloutEvent, labels: VersionLabels
         RolloutEvent::RolloutStarted { weights, .. } => {
             RolloutHappening { stage: Some(0), weights: labels.weights(weights), ..base }
         }
-        RolloutEvent::RolloutAdvanced { stage, weights, why, evidence, .. } => RolloutHappening {
+        RolloutEvent::RolloutAdvanced { stage, weights, why: reason, evidence, .. } => RolloutHappening {
             stage: Some(*stage),
             weights: labels.weights(weights),
-            why: why.clone(),
+            why: reason.clone(),
             evidence: labels.measures(evidence),
             ..base
         },
-        RolloutEvent::RolloutHeld { why, evidence, .. } => {
-            RolloutHappening { why: why.clone(), evidence: labels.measures(evidence), ..base }
+        RolloutEvent::RolloutHeld { why: reason, evidence, .. } => {
+            RolloutHappening { why: reason.clone(), evidence: labels.measures(evidence), ..base }
         }
-        RolloutEvent::RolloutPublished { weights, why, evidence, .. }
-        | RolloutEvent::RolloutArmsQuarantined { weights, why, evidence, .. } => RolloutHappening {
+        RolloutEvent::RolloutPublished { weights, why: reason, evidence, .. }
+        | RolloutEvent::RolloutArmsQuarantined { weights, why: reason, evidence, .. } => RolloutHappening {
             weights: labels.weights(weights),
-            why: why.clone(),
+            why: reason.clone(),
             evidence: labels.measures(evidence),
             ..base
         },
-        RolloutEvent::RolloutFinished { ending, weights, why, evidence, .. } => RolloutHappening {
+        RolloutEvent::RolloutFinished { ending, weights, why: reason, evidence, .. } => RolloutHappening {
             ending: ending_wire(*ending).into(),
             weights: labels.weights(weights),
-            why: why.clone(),
+            why: reason.clone(),
             evidence: labels.measures(evidence),
             ..base
         },

@@ -127,9 +127,10 @@ impl AdminService {
     }
 
     async fn abort_rollout(&self, caller: Caller, request: AbortRolloutRequest) -> Result<WriteResponse> {
-        let AbortRolloutRequest { name, why, request_id, expected_revision, allow_unavailable } = request;
+        let AbortRolloutRequest { name, why: reason, request_id, expected_revision, allow_unavailable } =
+            request;
         let request = RolloutRequest { name, request_id, expected_revision, allow_unavailable };
-        self.steer(caller, request, Steering::Abort { why }).await
+        self.steer(caller, request, Steering::Abort { why: reason }).await
     }
 
     async fn undo_rollout(&self, caller: Caller, request: RolloutRequest) -> Result<WriteResponse> {

@@ -68,8 +68,8 @@ pub(super) fn check(state: &State, name: &RolloutName, spec: &RolloutSpec<Versio
     match gate_that_is_never_asked(spec) {
         None => Ok(()),
         Some(index) => {
-            let why = "copies give way to requests, so their latencies say little, and strategy shadow has no others; leave it out, or use blueGreen with `validate`";
-            Err(at(&format!("spec.gates[{index}]"), &Status::invalid_argument(why)))
+            let reason = "copies give way to requests, so their latencies say little, and strategy shadow has no others; leave it out, or use blueGreen with `validate`";
+            Err(at(&format!("spec.gates[{index}]"), &Status::invalid_argument(reason)))
         }
     }
 }
@@ -88,7 +88,7 @@ pub(super) fn check_new(
     else {
         return Ok(());
     };
-    quality.check_gates(state, model, &spec).map_err(|why| never_decides(name, why))
+    quality.check_gates(state, model, &spec).map_err(|reason| never_decides(name, reason))
 }
 
 /// The check of a new plan that needs the files of its versions, because only these name a remote service.
@@ -113,7 +113,7 @@ pub(super) async fn check_services(
         with_effects
             .extend(remotes::has_side_effects(node, model.name.as_str(), &files).then_some(&**version));
     }
-    check_side_effects(&spec, &with_effects).map_err(|why| never_decides(name, why))
+    check_side_effects(&spec, &with_effects).map_err(|reason| never_decides(name, reason))
 }
 
 /// With `declared_addresses_only`, only an admin can make the nodes call a new address.
@@ -144,8 +144,8 @@ pub(super) async fn check_addresses(
     }
 }
 
-fn never_decides(name: &RolloutName, why: impl std::fmt::Display) -> Status {
-    Status::failed_precondition(format!("rollout '{name}': the gate `quality` could never decide: {why}"))
+fn never_decides(name: &RolloutName, reason: impl std::fmt::Display) -> Status {
+    Status::failed_precondition(format!("rollout '{name}': the gate `quality` could never decide: {reason}"))
 }
 
 /// All versions that a plan names, each with the path of its field.

@@ -116,7 +116,8 @@ mod tests {
         for (kind, value, refused) in rows {
             let said =
                 check_soundness(&bandit(kind, &[("no", 0), ("click", value)])).map_err(|e| e.to_string());
-            let expected = refused.map(|why| format!("spec.strategy.bandit.reward.labels.click: {why}"));
+            let expected =
+                refused.map(|reason| format!("spec.strategy.bandit.reward.labels.click: {reason}"));
             assert_eq!(said.err(), expected, "{kind:?} {value}");
         }
     }

@@ -56,11 +56,11 @@ pub(super) fn rollout(state: &State, rollout: &Rollout) -> wire::Rollout {
     let labels = VersionLabels::from_state(state, rollout);
     let owns = state.rollouts.owner_of(&rollout.spec.model).is_some_and(|owner| owner.name == rollout.name);
     let route = if owns { state.routes.get(rollout.spec.model.as_str()) } else { None };
-    let (phase, why) = match &rollout.phase {
+    let (phase, reason) = match &rollout.phase {
         RolloutPhase::Running => (wire::RolloutPhase::Running, String::new()),
         RolloutPhase::Paused { by, .. } => (wire::RolloutPhase::Paused, format!("paused by {}", by.as_str())),
-        RolloutPhase::Held { why } => (wire::RolloutPhase::Held, why.clone()),
-        RolloutPhase::Finished { why, .. } => (wire::RolloutPhase::Finished, why.clone()),
+        RolloutPhase::Held { why: reason } => (wire::RolloutPhase::Held, reason.clone()),
+        RolloutPhase::Finished { why: reason, .. } => (wire::RolloutPhase::Finished, reason.clone()),
     };
     let (ending, finished_unix_us) = match &rollout.phase {
         RolloutPhase::Finished { ending, at, .. } => (ending_wire(*ending), at.as_unix_micros()),
@@ -71,7 +71,7 @@ pub(super) fn rollout(state: &State, rollout: &Rollout) -> wire::Rollout {
         spec: Some(spec_to_wire(&rollout.spec, |ordinal| labels.label(*ordinal))),
         phase: phase.into(),
         ending: ending.into(),
-        why,
+        why: reason,
         stage: rollout.stage,
         stages: stages(labels, rollout),
         weights: route.map(|route| labels.weights(&route.weights)).unwrap_or_default(),
