@@ -62,6 +62,11 @@ def files_with(pattern: str, *folders: str) -> set[str]:
 
 
 class ModuleGraph(unittest.TestCase):
+    def test_the_source_has_no_packed_lets_no_constant_filters_and_no_functions_named_of(self) -> None:
+        packed_let = r"let \((mut )?\w+(, (mut )?\w+)+\) =\s+\(([^();]|\([^();]*\))*,"
+        for pattern in (packed_let, r"\.filter\(\|_\|", r"fn of\b"):
+            self.assertEqual(files_with(pattern, "actors", "libs", "node", "raft"), set(), pattern)
+
     def test_values_depend_on_no_other_crate_and_the_engine_not_on_the_cluster(self) -> None:
         self.assertEqual(dependencies("libs/tensors") | dependencies("libs/timing"), set())
         self.assertEqual(
