@@ -92,9 +92,9 @@ async fn strike(
         Fault::ReplaceAll => {
             for old in running {
                 if random.random_bool(0.5) {
-                    cluster.node(old).kill().await?
+                    cluster.node(old).kill().await?;
                 } else {
-                    drop(cluster.node(old).terminate(STOP_LIMIT).await?)
+                    cluster.node(old).terminate(STOP_LIMIT).await?;
                 }
                 let new = cluster.add(&[]).await?;
                 cluster.node(new).ready(START_LIMIT).await?;

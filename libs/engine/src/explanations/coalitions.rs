@@ -75,7 +75,7 @@ fn try_all<E>(
         let members = coalition.iter().filter(|is_member| **is_member).count();
         let others = inputs - members;
         for (is_member, factor) in coalition.iter().zip(factors) {
-            values[*factor] += if is_member {
+            values[*factor] += if *is_member {
                 worth * shares.get(members, others)
             } else {
                 -worth * shares.get(others, members)

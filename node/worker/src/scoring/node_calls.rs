@@ -157,7 +157,7 @@ pub(super) async fn answer_requests(
                 match attempt {
                     Ok(answer) => answers[*at] = Some(answer),
                     Err(refusal) => {
-                        _ = left.push(*at);
+                        left.push(*at);
                         reason = refusal;
                     }
                 }

@@ -421,7 +421,8 @@ impl<'a> QueryReader<'a> {
         }
         let own_negative = own_negative
             .filter(|negative| wanted.is_none() || (labels.contains(negative) && **negative != positive));
-        let negative = if has_many { None } else { own_negative.cloned().or_else(|| other_label(&positive)) };
+        let negative =
+            if *has_many { None } else { own_negative.cloned().or_else(|| other_label(&positive)) };
         let negative = negative.unwrap_or_else(|| format!("not {positive}"));
         let classes = [negative, positive.clone()];
         let is_foreign = |label: &String| !classes.contains(label);

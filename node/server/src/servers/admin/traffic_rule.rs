@@ -51,6 +51,7 @@ pub(super) async fn propose(
     let first = Arc::clone(&state);
     let deadline = Instant::now() + node.settings.load_timeout;
     // The guards keep the versions loaded until the command is committed.
+    #[expect(clippy::collection_is_never_read)]
     let mut guards = Vec::new();
     let mut tried = BTreeSet::new();
     loop {
