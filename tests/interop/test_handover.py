@@ -241,12 +241,15 @@ class SmallDisks(Cluster):
         small.apply("Model", "m", {"capture": {"audit": "required"}})
         self.log_on(small)
         self.assertEqual(self.ask(small), (self.logged, ""))
-        self.log_on(other)
-        # Each of these files would fit into the 6 MiB above twice the reserve, but not all of them.
-        self.ask(other)
-        for number in range(3):
-            (other.data / f"record/tables/m/unreferenced-{number}.parquet").write_bytes(bytes(3 << 20))
+        # The leader also copies in the background, so the space is short before there is anything to copy.
         self.disks[small].shrink(free_reserves=2.25)
+        # Each of these files would fit into the 6 MiB above twice the reserve, but not all of them.
+        staged = other.data / "staged"
+        staged.mkdir()
+        for number in range(3):
+            (staged / f"unreferenced-{number}.parquet").write_bytes(bytes(3 << 20))
+        staged.rename(other.data / "record/tables/m")
+        self.log_on(other)
         rows, notes = self.ask(small)
         self.assertEqual((rows, self.copied_files(small, other)), (self.logged[:1], []))
         self.assertRegex(" ".join(notes.split()), f"what is new on node {other.node_id()} is missing: .*disk")
