@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use openraft::{BasicNode, Raft};
 use starling_domain::members::FOUNDER_NODE_ID;
-use starling_domain::{ClusterCommand, ClusterId, Command, MemberCommand, NodeId, Principal, RequestId};
+use starling_domain::{
+    ClusterCommand, ClusterId, Command, FeatureLevel, MemberCommand, NodeId, Principal, RequestId,
+};
 use tokio::sync::Semaphore;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tonic::service::Routes;
@@ -45,6 +47,8 @@ use crate::peers::{PeerChannel, PeerIdentity, PeerUnavailable, Peers};
 
 /// The founder is alone, so its first commands wait only for its own disk.
 const FOUNDING_TIMEOUT: Duration = Duration::from_secs(30);
+/// Longest wait for the feature level at the start. A node that cannot write its log still serves.
+const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause between two checks of which nodes should vote.
 const AUTOPILOT_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause between two reports of this node's condition to the other nodes.
@@ -196,6 +200,7 @@ pub(super) async fn start(
             peers.clone(),
         )),
     ];
+    wait_for_own_feature_level(&consensus, config.max_feature_level).await;
     Ok(ClusterNode {
         consensus,
         artifacts,
@@ -213,6 +218,19 @@ pub(super) async fn start(
         tasks,
         data_dir,
     })
+}
+
+/// A cluster of one node reaches that node's feature level a moment after it is founded, restored or upgraded.
+/// Commands that arrived earlier would be refused, or stored without their newer parts.
+async fn wait_for_own_feature_level(consensus: &Consensus, level: FeatureLevel) {
+    let mut applied = consensus.core().applied.watch();
+    let raised = applied.wait_for(|applied| {
+        let is_alone = applied.state.members.iter().map(|member| member.node_id).eq([consensus.node_id()]);
+        !is_alone || applied.state.cluster.feature_level >= level
+    });
+    if tokio::time::timeout(FEATURE_LEVEL_TIMEOUT, raised).await.is_err() {
+        tracing::warn!(%level, "the cluster has not reached this node's feature level yet; starting anyway");
+    }
 }
 
 /// The place of this node in its cluster, and the way it got there.

@@ -172,6 +172,16 @@ async fn a_new_node_catches_up_by_a_snapshot_and_has_the_whole_history() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_is_alone_starts_at_its_own_feature_level() {
+    let dir = tempfile::tempdir().unwrap();
+    for level in [2, 3].map(FeatureLevel::new) {
+        let node = TestNode::start_with(dir.path(), &[], |config| config.max_feature_level = level).await;
+        assert_eq!(node.consensus().applied().state.cluster.feature_level, level);
+        node.cluster.shutdown(STOP_TIMEOUT).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_feature_level_rises_once_every_member_can_read_it_and_not_before() {
     let dir = tempfile::tempdir().unwrap();
     let newer = |config: &mut ClusterNodeConfig| config.max_feature_level = FeatureLevel::new(2);
