@@ -82,6 +82,12 @@ impl<'s> JsonColumn<'s> {
         self.data_type
     }
 
+    /// Reserves memory for more rows of the same size as the earlier ones.
+    pub fn reserve_rows(&mut self, rows: usize) {
+        let row_bytes = self.builder.raw.len() / self.rows.max(1);
+        self.builder.raw.reserve(rows * row_bytes);
+    }
+
     /// Adds the value of the next row.
     #[inline(always)]
     pub fn push_row<'j>(&mut self, value: impl Into<Cell<'j>>) -> Result<(), ColumnError> {

@@ -42,7 +42,7 @@ pub struct Records<'a> {
     /// Whether the syntax of `rest` is known to be right.
     is_checked: bool,
     /// The texts around the values of the first element, such as `, "age": `. Empty if no row can repeat them.
-    separators: Vec<&'a [u8]>,
+    separators: Vec<Separator<'a>>,
     cells: Vec<Cell<'a>>,
 }
 
@@ -74,6 +74,11 @@ impl<'a> Records<'a> {
         Self { first, rest, is_checked, separators, cells }
     }
 
+    /// The number of unread elements, if all are as long as the first.
+    pub fn estimate_remaining(&self) -> usize {
+        self.rest.len() / self.first.text().len()
+    }
+
     /// Reads the next element, starting with the second.
     pub fn next_record(&mut self) -> Result<Option<Record<'_, 'a>>, Malformed> {
         let (token, at) = next_token(self.rest.as_bytes(), 0).ok_or(Malformed)?;
@@ -100,12 +105,9 @@ impl<'a> Records<'a> {
     /// Fills `cells` if the text begins with a row like the first, and returns what follows it.
     fn read_repeated(&mut self, text: &'a str) -> Option<&'a str> {
         let json = text.as_bytes();
-        let skip = |separator: &[u8], at: usize| {
-            json.get(at..)?.starts_with(separator).then_some(at + separator.len())
-        };
         let mut at = 0;
         for (separator, cell) in self.separators.iter().zip(&mut self.cells) {
-            let start = skip(separator, at)?;
+            let start = separator.skip(json, at)?;
             let (end, decimal) = if *json.get(start)? == b'"' {
                 (string_end(json, start)?, None)
             } else if let Some((decimal, length)) = json_decimal(&json[start..]) {
@@ -116,7 +118,37 @@ impl<'a> Records<'a> {
             *cell = Cell { json: Json(text.get(start..end)?), decimal };
             at = end;
         }
-        text.get(skip(self.separators.last()?, at)?..)
+        text.get(self.separators.last()?.skip(json, at)?..)
+    }
+}
+
+/// The text between two values. A short one is compared as an integer, which saves a call of `memcmp`.
+#[derive(Clone)]
+struct Separator<'a> {
+    text: &'a [u8],
+    /// The first 16 bytes, little-endian, and the bits that they occupy.
+    prefix: u128,
+    mask: u128,
+}
+
+impl<'a> Separator<'a> {
+    fn new(text: &'a [u8]) -> Self {
+        let prefix = text.iter().rfold(0, |prefix, byte| prefix << 8 | u128::from(*byte));
+        let mask = text.iter().fold(0, |mask, _| mask << 8 | 0xff);
+        Self { text, prefix, mask }
+    }
+
+    /// Returns where the separator ends, if `json` has it at this offset.
+    #[inline(always)]
+    fn skip(&self, json: &[u8], offset: usize) -> Option<usize> {
+        let rest = json.get(offset..)?;
+        let is_found = match rest.first_chunk::<16>() {
+            Some(next) if self.text.len() <= next.len() => {
+                u128::from_le_bytes(*next) & self.mask == self.prefix
+            }
+            _ => rest.starts_with(self.text),
+        };
+        is_found.then_some(offset + self.text.len())
     }
 }
 
@@ -127,7 +159,7 @@ fn split_value(text: &str) -> Option<(Json<'_>, &str)> {
 }
 
 /// `None` unless the row is an object without lists or objects.
-fn separators(row: Json<'_>) -> Option<Vec<&[u8]>> {
+fn separators(row: Json<'_>) -> Option<Vec<Separator<'_>>> {
     let mut values = JsonValues(row.text().strip_prefix('{')?);
     let mut rest = row.text().as_bytes();
     let mut separators = Vec::new();
@@ -136,10 +168,10 @@ fn separators(row: Json<'_>) -> Option<Vec<&[u8]>> {
         if matches!(value.kind(), JsonKind::List | JsonKind::Object) || separators.len() == KEYS_MAX {
             return None;
         }
-        separators.push(&rest[..rest.len() - values.0.len() - value.text().len()]);
+        separators.push(Separator::new(&rest[..rest.len() - values.0.len() - value.text().len()]));
         rest = values.0.as_bytes();
     }
-    separators.push(rest);
+    separators.push(Separator::new(rest));
     Some(separators)
 }
 
@@ -188,8 +220,9 @@ mod tests {
         let byte = prop::option::of(prop::sample::select(b"-+.,:\"\\01eN{}[] \x0c\xff".to_vec()));
         (rows, space, any::<bool>(), any::<prop::sample::Index>(), 0..2_usize, byte).prop_map(
             |(rows, space, has_mark, at, removed, inserted)| {
-                let object =
-                    |[a, b, c]: [&str; 3]| format!(r#"{{"a":{space}{a},{space}"\n":{b},"é":{c}{space}}}"#);
+                let object = |[a, b, c]: [&str; 3]| {
+                    format!(r#"{{"a longer key":{space}{a},{space}"\n":{b},"é":{c}{space}}}"#)
+                };
                 let rows: Vec<_> = rows.into_iter().map(object).collect();
                 let mark = if has_mark { "\u{feff}" } else { "" };
                 let mut body = format!("{mark}[{space}{}{space}]{space}", rows.join(",")).into_bytes();

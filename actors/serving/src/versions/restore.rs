@@ -48,7 +48,7 @@ impl OverflowRequest {
             };
             let contents = match &input.data {
                 InputData::Absent => continue,
-                InputData::Typed(contents) => Some(contents.clone()),
+                InputData::Typed(contents) => Some(contents.as_ref().clone()),
                 InputData::Raw(raw) | InputData::Floats(raw) | InputData::Packed(_, raw) => {
                     restored.raw_input_contents.push(raw.clone());
                     None

@@ -72,7 +72,7 @@ impl<'a> SplitRequest<'a> {
                 (InputData::Absent, _) => InputData::Absent,
                 (InputData::Typed(contents), _) => {
                     let elements = rows.start * elements_per_row..rows.end * elements_per_row;
-                    InputData::Typed(cut_typed(contents, &elements))
+                    InputData::Typed(Box::new(cut_typed(contents, &elements)))
                 }
             };
             CheckedInput { shape, elements: rows.len() * elements_per_row, data }
@@ -279,7 +279,7 @@ mod tests {
             },
             InputData::Typed(contents) => ModelInferResponse {
                 id: part.id,
-                outputs: vec![InferOutputTensor { contents: Some(contents), ..output }],
+                outputs: vec![InferOutputTensor { contents: Some(*contents), ..output }],
                 ..ModelInferResponse::default()
             },
             InputData::Floats(_) | InputData::Packed(..) | InputData::Absent => {
@@ -353,7 +353,7 @@ mod tests {
             let rows = numbers.len() / 2;
             let numbers = numbers[..rows * 2].to_vec();
             let contents = InferTensorContents { int64_contents: numbers.clone(), ..Default::default() };
-            let whole = request(rows, InputData::Typed(contents));
+            let whole = request(rows, InputData::Typed(Box::new(contents)));
             let answer = there_and_back(&whole, DataType::Int64, max_rows);
             prop_assert_eq!(&answer.outputs[0].contents.as_ref().unwrap().int64_contents, &numbers);
             prop_assert!(answer.raw_output_contents.is_empty());

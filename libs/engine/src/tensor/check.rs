@@ -29,8 +29,8 @@ pub struct TableInput {
 pub enum InputData {
     /// Elements in little-endian, row-major form, with the right length.
     Raw(Bytes),
-    /// Elements in the only field that their type uses, in the right number.
-    Typed(InferTensorContents),
+    /// Elements in the only field that their type uses, in the right number. Boxed, since it is large.
+    Typed(Box<InferTensorContents>),
     /// Raw FP64 elements for an input of integers or booleans that has missing values or fractions. Only
     /// [`super::input_rules::InputRules`] allow them.
     Floats(Bytes),
@@ -324,7 +324,7 @@ impl InputChecker<'_> {
             (None, contents) => {
                 let contents = contents.unwrap_or_default();
                 self.check_typed(&contents, elements)?;
-                InputData::Typed(contents)
+                InputData::Typed(Box::new(contents))
             }
         };
         Ok(CheckedInput { shape: input.shape, elements, data })

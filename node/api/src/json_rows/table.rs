@@ -25,6 +25,8 @@ use crate::RequestError;
 const LISTED_MAX: usize = 20;
 /// Most values that the rows of a request may leave out. `{}` can stand for thousands.
 const GAPS_MAX: usize = 1 << 22;
+/// Most rows for which memory is reserved before they are read.
+const RESERVED_ROWS_MAX: usize = 1_024;
 
 pub(super) struct JsonTable<'s, 'j> {
     schema: &'s RequestSchema,
@@ -82,6 +84,12 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         }
         let mut indexes = Vec::with_capacity(self.fields.len());
         self.add_record(records.first.entries(), |index| indexes.push(index))?;
+        let remaining = records.estimate_remaining().min(RESERVED_ROWS_MAX);
+        if remaining > 0 {
+            for column in self.fields.iter_mut().flatten().filter_map(|field| field.column.as_mut()) {
+                column.reserve_rows(remaining + remaining / 8);
+            }
+        }
         while let Some(record) = records.next_record().map_err(|error| error.to_string())? {
             match record {
                 Record::Repeated(cells) => {
