@@ -10,7 +10,6 @@ pub mod compare;
 mod convert;
 mod cores;
 pub mod database;
-mod decimal;
 pub mod error;
 pub mod features;
 mod identifiers;

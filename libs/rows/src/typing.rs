@@ -4,9 +4,8 @@ use std::sync::Arc;
 
 use datafusion::arrow::array::{Array, ArrayRef, BooleanBuilder, Float64Builder, Int64Builder, StringArray};
 use datafusion::arrow::datatypes::DataType;
+use starling_tensors::decimals::short_decimal;
 pub(crate) use starling_tensors::table_cells::is_missing_number;
-
-use crate::decimal;
 
 /// Number of digits of the largest whole number.
 const DIGITS_OF_WHOLE: usize = 19;
@@ -145,7 +144,7 @@ fn integer(text: &str) -> Option<i64> {
 }
 
 pub(crate) fn number(text: &str) -> Option<f64> {
-    decimal::read(text).or_else(|| text.trim().parse().ok())
+    short_decimal(text.as_bytes()).or_else(|| text.trim().parse().ok())
 }
 
 /// Whether the digits are an identifier, such as a postcode or an account. As a number, it would lose leading

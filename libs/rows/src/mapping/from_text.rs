@@ -6,9 +6,9 @@ use datafusion::arrow::array::{
     Array, ArrayRef, BooleanArray, Float64Builder, Int64Builder, StringArray, UInt64Builder,
 };
 use starling_tensors::EXACT_BELOW;
+use starling_tensors::decimals::short_decimal;
 
 use super::to_tensors::Reasons;
-use crate::decimal;
 use crate::model::Element;
 use crate::typing::{boolean, is_missing, is_missing_number, shortened};
 
@@ -57,7 +57,11 @@ pub(super) fn read(texts: &StringArray, element: Element) -> Numbers {
         }
         element if element.is_float() => {
             let number = |text: &str| text.parse().ok().or_else(|| boolean(text).map(f64::from));
-            read!(Float64Builder, decimal::read, number, "a number")
+            // `NaN` is left to the slow path, which counts it as missing.
+            let finite = |text: &str| {
+                short_decimal(text.as_bytes()).or_else(|| text.parse().ok().filter(|it: &f64| it.is_finite()))
+            };
+            read!(Float64Builder, finite, number, "a number")
         }
         Element::Uint64 => {
             let number = |text: &str| {
