@@ -5,13 +5,16 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
+/// Added to the name of a file while it is written. A crash can leave such a file behind.
+pub const TEMP_EXTENSION: &str = "tmp";
+
 /// Lets `write` fill a file beside `path`, syncs it, and renames it to `path`. Blocks.
 pub fn replace<T>(path: &Path, write: impl FnOnce(&File) -> io::Result<T>) -> io::Result<T> {
     // A device or a pipe, such as `/dev/null`, is written to and not replaced.
     if fs::metadata(path).is_ok_and(|found| !found.is_file()) {
         return write(&File::options().write(true).open(path)?);
     }
-    let aside = path.with_added_extension("tmp");
+    let aside = path.with_added_extension(TEMP_EXTENSION);
     let file = File::create(&aside)?;
     let written = write(&file)?;
     file.sync_all()?;

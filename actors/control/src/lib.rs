@@ -9,7 +9,6 @@ pub mod duration;
 pub mod envelope;
 pub mod explanations;
 pub mod feedback;
-pub mod frames;
 pub mod http;
 pub mod inference_log;
 pub mod jobs;

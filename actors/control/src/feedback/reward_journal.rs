@@ -18,9 +18,10 @@ use starling_domain::decision::{Decision, DecisionNumber};
 use starling_domain::rollouts::credits::CountedUntil;
 use starling_domain::rollouts::learning::DECISIONS;
 use starling_domain::{LogIndex, LogTime, NodeId, Ordinal};
+use starling_raft::frames::encode_file;
 
 use super::boots::{Age, Boots};
-use super::checked_file::{checked, damaged, read_checked};
+use super::checked_file::{damaged, read_checked};
 use super::deltas::{DeltaCell, cluster_of};
 use super::disk::FileStore;
 use super::item::{Disposition, Feedback, Receipt};
@@ -140,7 +141,7 @@ impl<D: FileStore> RewardJournal<D> {
         if let Some(error) = failed {
             return Err(error);
         }
-        disk.replace(BOOTS, &checked(&boots.stored()))?;
+        disk.replace(BOOTS, &encode_file(&boots.stored()))?;
         let all = |lane: &Segments| lane.first_segment()..=lane.last_segment();
         let mut opened = Self {
             unused_at_start: Some(journal_state.next_delta),
@@ -178,7 +179,7 @@ impl<D: FileStore> RewardJournal<D> {
         let is_behind = self.unused_at_start.take().is_some_and(|unused| unused <= number);
         if is_behind {
             self.boots.give_up_earlier_lives();
-            self.disk.replace(BOOTS, &checked(&self.boots.stored()))?;
+            self.disk.replace(BOOTS, &encode_file(&self.boots.stored()))?;
         }
         if is_behind || self.has_lost_its_place {
             self.write(Content::Committed(number))?;
@@ -299,7 +300,7 @@ impl<D: FileStore> RewardJournal<D> {
     pub fn maintain(&mut self, log_time: LogTime, decided: u64) -> Result<(), SegmentError> {
         self.sync()?;
         if self.boots.mark(log_time, decided) {
-            self.disk.replace(BOOTS, &checked(&self.boots.stored()))?;
+            self.disk.replace(BOOTS, &encode_file(&self.boots.stored()))?;
         }
         self.roll_if_due(log_time);
         self.checkpoint_if_due()?;
@@ -385,7 +386,7 @@ impl<D: FileStore> RewardJournal<D> {
     pub fn end(&mut self, log_time: LogTime, decided: u64) -> Result<(), SegmentError> {
         self.boots.end(log_time, decided);
         self.sync()?;
-        Ok(self.disk.replace(BOOTS, &checked(&self.boots.stored()))?)
+        Ok(self.disk.replace(BOOTS, &encode_file(&self.boots.stored()))?)
     }
 
     /// Size of the journal and of the feedback that was kept without being credited.
@@ -575,7 +576,7 @@ impl<D: FileStore> RewardJournal<D> {
         let from_segment = self.journal.last_segment() + 1;
         let checkpoint =
             Checkpoint { rolls: self.rolls.clone(), ..self.journal_state.checkpoint(from_segment) };
-        self.disk.replace(CHECKPOINT, &checked(&checkpoint))?;
+        self.disk.replace(CHECKPOINT, &encode_file(&checkpoint))?;
         self.journal.begin_segment();
         self.journal.trim_to(&mut self.disk, self.limits.journal_bytes, from_segment)?;
         self.journal_state.forget_segments_before(self.journal.first_segment());

@@ -4,8 +4,9 @@
 use std::collections::BTreeMap;
 use std::io;
 
+use starling_raft::frames::{self, HEAD_BYTES};
+
 use super::disk::FileStore;
-use crate::frames::{self, HEAD_BYTES};
 
 /// The segment of a record and the byte at which it begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]

@@ -3,7 +3,7 @@
 //! forgotten.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,6 +17,7 @@ use starling_engine::explanations::Background;
 use starling_engine::tensor::input_rules::InputRules;
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::record::Cases;
+use starling_raft::atomic_file;
 use starling_raft::consensus::AppliedState;
 use starling_serving::Inference;
 use starling_serving::explanations::ExplanationSetup;
@@ -96,13 +97,8 @@ impl InferenceLogInner {
     pub(super) fn save_background(&self, cases: &Cases) -> io::Result<String> {
         let content = cases.encode_to_vec();
         let sha256 = digest(&content);
-        let place = self.background(&sha256);
-        let aside = place.with_extension("new");
         fs::create_dir_all(self.folder.join(BACKGROUNDS))?;
-        let mut file = File::create(&aside)?;
-        file.write_all(&content)?;
-        file.sync_all()?;
-        fs::rename(aside, place)?;
+        atomic_file::replace(&self.background(&sha256), |mut file| file.write_all(&content))?;
         Ok(sha256)
     }
 

@@ -18,6 +18,7 @@ use starling_proto::inference::{InferParameter, ModelInferRequest};
 use starling_proto::record::entry::Entry as OneOf;
 use starling_proto::record::{Entry, Prediction, Tensor};
 use starling_raft::artifacts::check_space;
+use starling_raft::frames::{self, RECORD_BYTES_MAX};
 use starling_serving::inference_log::CaptureRules;
 use starling_tensors::bytes_elements;
 
@@ -25,7 +26,6 @@ use super::Capture;
 use super::entry::{Hasher, Redactor, unix_micros};
 use super::input_gaps::InputGaps;
 use super::resolved_rules::ResolvedRules;
-use crate::frames::{self, RECORD_BYTES_MAX};
 
 /// A file is finished at this size. The process that writes the tables holds a whole file in memory.
 const FILE_BYTES: usize = 32 << 20;

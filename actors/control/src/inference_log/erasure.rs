@@ -1,12 +1,14 @@
 //! `starling forget`: deletes rows from every part of the inference log, on all members of the cluster.
 
 use std::collections::BTreeMap;
+use std::io::Write;
 use std::path::PathBuf;
 use std::{fs, io};
 
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use starling_domain::{ModelName, NodeId};
+use starling_raft::atomic_file;
 use starling_serving::erasure::{ErasedRow, Erasure};
 use uuid::Uuid;
 
@@ -269,11 +271,8 @@ impl InferenceLogInner {
         let folder = self.folder.join(PENDING_FOLDER);
         fs::create_dir_all(&folder)?;
         let pending = serde_json::to_vec(erasure)?;
-        let path = folder.join("new");
-        let whole = folder.join(format!("{}.json", Uuid::now_v7()));
-        fs::write(&path, pending)?;
-        fs::File::open(&path)?.sync_all()?;
-        fs::rename(path, whole)
+        let path = folder.join(format!("{}.json", Uuid::now_v7()));
+        atomic_file::replace(&path, |mut file| file.write_all(&pending))
     }
 
     pub(super) fn pending_erasures(&self) -> io::Result<Vec<PathBuf>> {
@@ -281,7 +280,11 @@ impl InferenceLogInner {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             files => files?.collect::<Result<Vec<_>, _>>()?,
         };
-        Ok(files.into_iter().map(|file| file.path()).filter(|path| path.extension().is_some()).collect())
+        Ok(files
+            .into_iter()
+            .map(|file| file.path())
+            .filter(|path| path.extension() == Some("json".as_ref()))
+            .collect())
     }
 
     /// Sends nodes that are back the erasures that they have missed.

@@ -169,7 +169,7 @@ mod tests {
 
     use super::*;
     use crate::inference_log::journal;
-    use crate::{frames, test_states};
+    use crate::test_states;
 
     /// The journal's entries for three requests of one row to a classifier.
     fn logged(change: impl Fn(&mut ModelInferResponse), list: Option<&ServedList>) -> Vec<Entry> {
@@ -273,7 +273,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let piece = folder.path().join("0000000001-0000000001");
         let mut content = Vec::new();
-        frames::push(&mut content, &Entry { entry: Some(OneOf::Joined(joined)) }.encode_to_vec());
+        starling_raft::frames::push(
+            &mut content,
+            &Entry { entry: Some(OneOf::Joined(joined)) }.encode_to_vec(),
+        );
         std::fs::write(&piece, content).unwrap();
 
         let is_b =

@@ -18,13 +18,14 @@ use starling_domain::FeatureLevel;
 use starling_proto::record::Entry;
 use starling_proto::record::entry::Entry as OneOf;
 use starling_raft::artifacts::check_space;
+use starling_raft::atomic_file;
+use starling_raft::frames::{self, RECORD_BYTES_MAX};
 use tokio::sync::oneshot;
 
 use super::entry::{Hasher, entry};
 use super::joined_rows::{self, JOINED_SINCE};
 use super::omissions::Omissions;
 use super::resolved_rules::RulesCache;
-use crate::frames::{self, RECORD_BYTES_MAX};
 use starling_serving::inference_log::{CaptureEntry, CaptureSink};
 use starling_serving::register_metrics::RegisterMetrics;
 
@@ -43,8 +44,8 @@ const OF_LATE: Duration = Duration::from_mins(5);
 const OPEN: &str = ".open";
 /// Extension of a file that cannot be written to any table.
 const ASIDE: &str = "aside";
-/// Extension of a new version of a file, until it replaces the old one.
-const ANEW: &str = "anew";
+/// Extension that earlier releases gave to a file while they rewrote it.
+const FORMER_TEMP_EXTENSION: &str = "anew";
 
 /// Why predictions can be missing, as the metric names it.
 const REASONS: [&str; 5] = ["closed", "queue_full", "too_large", "disk", "put_aside"];
@@ -497,7 +498,7 @@ pub(super) fn left_in(folder: &Path) -> io::Result<Vec<PathBuf>> {
         match path.extension().and_then(|extension| extension.to_str()) {
             Some(ASIDE) => left.push(path),
             // The process was killed while it wrote this file.
-            Some(ANEW) => fs::remove_file(path)?,
+            Some(atomic_file::TEMP_EXTENSION | FORMER_TEMP_EXTENSION) => fs::remove_file(path)?,
             _ => {}
         }
     }
@@ -532,11 +533,7 @@ pub fn erase(piece: &Path, mut is_meant: impl FnMut(&Entry) -> bool) -> io::Resu
     if kept.is_empty() {
         fs::remove_file(piece)?;
     } else if kept != content {
-        let anew = piece.with_extension(ANEW);
-        let mut file = File::create(&anew)?;
-        file.write_all(&kept)?;
-        file.sync_all()?;
-        fs::rename(anew, piece)?;
+        atomic_file::replace(piece, |mut file| file.write_all(&kept))?;
     }
     Ok(gone)
 }

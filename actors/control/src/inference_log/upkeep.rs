@@ -262,7 +262,7 @@ mod tests {
         let mut content = Vec::new();
         for model in ["brief", "lasting"] {
             let entry = Entry::Prediction(Prediction { model: model.to_owned(), ..Prediction::default() });
-            crate::frames::push(&mut content, &record::Entry { entry: Some(entry) }.encode_to_vec());
+            starling_raft::frames::push(&mut content, &record::Entry { entry: Some(entry) }.encode_to_vec());
         }
         fs::write(&piece, content).unwrap();
         fs::File::open(&piece).unwrap().set_modified(UNIX_EPOCH + Duration::from_secs(1)).unwrap();

@@ -4,14 +4,14 @@
 //! The file is synced only when it is rewritten and at a stop. Any copy is correct, however old.
 
 use std::fs::File;
-use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::io::{self, BufWriter, Write};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use prost::Message;
 use starling_proto::peer::CountsPart;
-use starling_raft::atomic_file;
+use starling_raft::{atomic_file, frames};
 use starling_timing::as_millis;
 
 use super::holder::{Holder, Position, SnapshotAssembler};
@@ -38,7 +38,7 @@ struct Tail {
 impl CountsFile {
     /// Returns the file and the copy in it, which is empty if it cannot be read. `wall` is the time since 1970.
     pub(crate) fn open(path: PathBuf, cluster_id: String, wall: Duration, now: Instant) -> (Self, Holder) {
-        let read = File::open(&path).map(|file| read(BufReader::new(file), &cluster_id, wall, now));
+        let read = std::fs::read(&path).map(|content| read(&content, &cluster_id, wall, now));
         let holder = match read {
             Ok(Some(holder)) => holder,
             Err(error) if error.kind() == io::ErrorKind::NotFound => Holder::new(wall, now),
@@ -103,29 +103,17 @@ fn write(file: &File, parts: impl Iterator<Item = CountsPart>) -> io::Result<u64
     let mut file = BufWriter::new(file);
     let mut written = 0;
     for part in parts {
-        let bytes = part.encode_to_vec();
-        let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
-        file.write_all([length.to_le_bytes(), crc32c::crc32c(&bytes).to_le_bytes()].as_flattened())?;
-        file.write_all(&bytes)?;
-        written += 8 + u64::from(length);
+        let mut frame = Vec::new();
+        frames::push(&mut frame, &part.encode_to_vec());
+        file.write_all(&frame)?;
+        written += frame.len() as u64;
     }
     file.flush()?;
     Ok(written)
 }
 
-fn next_part(file: &mut impl Read) -> Option<CountsPart> {
-    let mut header = [[0; 4]; 2];
-    file.read_exact(header.as_flattened_mut()).ok()?;
-    let [length, checksum] = header.map(u32::from_le_bytes);
-    let mut bytes = Vec::new();
-    file.take(length.into()).read_to_end(&mut bytes).ok()?;
-    // Zeroes, which a power failure can leave, would pass as empty messages.
-    let is_intact = length > 0 && bytes.len() == length as usize && crc32c::crc32c(&bytes) == checksum;
-    is_intact.then(|| CountsPart::decode(bytes.as_slice()).ok())?
-}
-
-fn read(mut file: impl Read, cluster_id: &str, wall: Duration, now: Instant) -> Option<Holder> {
-    let mut parts = std::iter::from_fn(|| next_part(&mut file));
+fn read(content: &[u8], cluster_id: &str, wall: Duration, now: Instant) -> Option<Holder> {
+    let mut parts = frames::all(content).map_while(|record| CountsPart::decode(record).ok());
     let first = parts.next()?;
     let count = first.head.as_ref().filter(|head| head.cluster_id == cluster_id)?.parts;
     let mut whole = SnapshotAssembler::default();

@@ -5,9 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use prost::Message;
 use starling_proto::peer::{NodeReport, Piece, PiecesFile, PiecesRequest};
-use starling_raft::atomic_file;
+use starling_raft::{atomic_file, frames};
 
 use super::TrafficHistory;
 use crate::traffic::windows::ByVersion;
@@ -63,11 +62,7 @@ fn now_s() -> u64 {
 }
 
 fn write(file: &Path, pieces: &PiecesFile) -> io::Result<()> {
-    let content = pieces.encode_to_vec();
-    atomic_file::replace(file, |mut file| {
-        file.write_all(&crc32c::crc32c(&content).to_le_bytes())?;
-        file.write_all(&content)
-    })
+    atomic_file::replace(file, |mut file| file.write_all(&frames::encode_file(pieces)))
 }
 
 fn read(file: &Path) -> io::Result<TrafficHistory> {
@@ -75,11 +70,9 @@ fn read(file: &Path) -> io::Result<TrafficHistory> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(TrafficHistory::default()),
         other => other?,
     };
-    let content = bytes.split_first_chunk::<4>().and_then(|(checksum, content)| {
-        (crc32c::crc32c(content) == u32::from_le_bytes(*checksum)).then_some(content)
-    });
-    let content = content.ok_or_else(|| io::Error::other("it is damaged, or another file"))?;
-    Ok(TrafficHistory::from_file(PiecesFile::decode(content)?))
+    frames::decode_file(&bytes)
+        .map(TrafficHistory::from_file)
+        .ok_or_else(|| io::Error::other("it is corrupt"))
 }
 
 #[cfg(test)]
