@@ -5,6 +5,7 @@ pub mod artifacts;
 pub mod atomic_file;
 pub mod cluster_node;
 pub mod consensus;
+pub mod file_transfer;
 pub mod frames;
 pub mod gossip;
 pub mod health;

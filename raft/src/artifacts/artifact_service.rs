@@ -7,7 +7,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BytesMut;
 use futures::{Stream, StreamExt};
 use starling_proto::peer::artefacts_server::Artefacts;
 use starling_proto::peer::check_request;
@@ -16,8 +15,9 @@ use starling_proto::peer::{
     ReplicateResponse,
 };
 use tokio::fs::File;
-use tokio::io::{AsyncReadExt, AsyncSeekExt};
+use tokio::io::{AsyncReadExt, AsyncSeekExt, Take};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_util::io::ReaderStream;
 use tonic::{Request, Response, Status};
 
 use crate::artifacts::{ArtifactError, ArtifactStore, FileToCheck};
@@ -122,7 +122,7 @@ impl Artefacts for ArtifactService {
 
 /// The rest of a range that is being sent.
 struct FileRange {
-    file: File,
+    chunks: ReaderStream<Take<File>>,
     remaining_bytes: u64,
     _slot: OwnedSemaphorePermit,
 }
@@ -141,22 +141,18 @@ impl FileRange {
         })?;
         let remaining_bytes = if length == 0 { available } else { length.min(available) };
         file.seek(io::SeekFrom::Start(offset)).await.map_err(unreadable)?;
-        Ok(Self { file, remaining_bytes, _slot: slot })
+        let chunks = ReaderStream::with_capacity(file.take(remaining_bytes), CHUNK_BYTES);
+        Ok(Self { chunks, remaining_bytes, _slot: slot })
     }
 
     async fn next_chunk(&mut self) -> Result<Option<bytes::Bytes>, Status> {
-        let wanted = self.remaining_bytes.min(CHUNK_BYTES as u64);
-        if wanted == 0 {
+        if self.remaining_bytes == 0 {
             return Ok(None);
         }
-        let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
-        let mut limited = (&mut self.file).take(wanted);
-        let read = limited.read_buf(&mut chunk).await.map_err(unreadable)?;
-        if read == 0 {
-            return Err(Status::data_loss("the file became shorter while it was read"));
-        }
-        self.remaining_bytes -= read as u64;
-        Ok(Some(chunk.freeze()))
+        let truncated = || Status::data_loss("the file became shorter while it was read");
+        let chunk = self.chunks.next().await.ok_or_else(truncated)?.map_err(unreadable)?;
+        self.remaining_bytes -= chunk.len() as u64;
+        Ok(Some(chunk))
     }
 }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{Stream, StreamExt};
+use futures::{Stream, TryStreamExt};
 use starling_proto::peer::list_history_response::Segment;
 use starling_proto::peer::raft_client::RaftClient;
 use starling_proto::peer::{
@@ -13,13 +13,15 @@ use starling_proto::peer::{
     ListHistoryResponse,
 };
 use tokio::fs::File;
-use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
+use tokio::io::AsyncSeekExt;
+use tokio_util::io::ReaderStream;
 use tonic::{Code, Status};
 
 use super::history::{HistoryGap, Listing, SegmentInfo, StagedSegment};
 use crate::artifacts::{DiskFull, check_space};
 use crate::consensus::network;
 use crate::consensus::state_machine::SharedHistory;
+use crate::file_transfer::{self, TransferError};
 use crate::peers::{PeerUnavailable, Peers};
 use starling_domain::{EventClass, LogIndex, NodeId};
 
@@ -139,19 +141,15 @@ async fn download(peers: &Peers, peer: NodeId, segment: &SegmentInfo, into: &Pat
             Code::NotFound => FetchError::Gone(segment.name.clone()),
             _ => failed(&status),
         })?;
-    let mut chunks = answer.into_inner();
-    let mut file = File::create(into).await?;
-    let mut received_bytes = 0;
-    while let Some(chunk) = in_time(chunks.next()).await? {
-        let chunk = chunk.map_err(|status| failed(&status))?.chunk;
-        received_bytes += chunk.len() as u64;
+    let chunks = answer.into_inner().map_ok(|response| response.chunk);
+    let received = file_transfer::receive(chunks, into, Some(segment.size_bytes), CHUNK_TIMEOUT).await;
+    let file = received.map_err(|error| match error {
+        TransferError::Io(error) => FetchError::Io(error),
+        TransferError::Sender(_) | TransferError::Stalled(_) => FetchError::Call(error.to_string()),
         // A merged segment has the name of its first part.
-        if received_bytes > segment.size_bytes {
-            return Err(FetchError::Gone(segment.name.clone()));
-        }
-        file.write_all(&chunk).await?;
-    }
-    file.flush().await?;
+        TransferError::TooLong { .. } => FetchError::Gone(segment.name.clone()),
+        TransferError::TooShort { .. } => FetchError::Damaged(segment.name.clone()),
+    })?;
     Ok(file.sync_all().await?)
 }
 
@@ -174,13 +172,9 @@ pub(crate) async fn serve(
     let path = path.ok_or_else(|| Status::not_found(format!("there is no history segment {name} here")))?;
     let mut file = File::open(&path).await.map_err(|error| Status::internal(error.to_string()))?;
     file.seek(SeekFrom::Start(offset)).await.map_err(|error| Status::internal(error.to_string()))?;
-    Ok(futures::stream::try_unfold(file, |mut file| async move {
-        let mut chunk = vec![0; CHUNK_BYTES];
-        let length = file.read(&mut chunk).await.map_err(|error| Status::internal(error.to_string()))?;
-        chunk.truncate(length);
-        let response = FetchHistorySegmentResponse { chunk: Bytes::from(chunk) };
-        Ok((length > 0).then_some((response, file)))
-    }))
+    Ok(ReaderStream::with_capacity(file, CHUNK_BYTES)
+        .map_ok(|chunk| FetchHistorySegmentResponse { chunk })
+        .map_err(|error| Status::internal(error.to_string())))
 }
 
 pub(crate) async fn blocking<T: Send + 'static>(

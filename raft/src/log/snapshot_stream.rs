@@ -11,12 +11,13 @@ use sha2::{Digest, Sha256};
 use starling_proto::peer;
 use starling_proto::peer::install_snapshot_request::{Header, Part};
 use tokio::fs::File;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio_util::io::ReaderStream;
 use tonic::Status;
 
 use crate::consensus::raft_types::SnapshotFile;
 use crate::consensus::wire;
 use crate::consensus::wire::{SnapshotMeta, Vote, WireError};
+use crate::file_transfer::{self, TransferError};
 
 const CHUNK_BYTES: usize = 1 << 20;
 /// A sender that is silent for this long counts as gone.
@@ -59,17 +60,9 @@ pub async fn send(
     let header = Part::Header(Header { vote: Some(wire::vote_to_wire(&vote)), meta: Some(meta) });
     // The file is opened now, so that it stays readable here if it is pruned during the transfer.
     let opened = File::open(&file.path).await?;
-    let chunks = futures::stream::unfold(opened, |mut opened| async move {
-        let mut chunk = vec![0; CHUNK_BYTES];
-        match opened.read(&mut chunk).await {
-            // After a read error the receiver notices that bytes are missing.
-            Ok(0) | Err(_) => None,
-            Ok(length) => {
-                chunk.truncate(length);
-                Some((Part::Chunk(chunk.into()), opened))
-            }
-        }
-    });
+    // A read error ends the stream, and the receiver notices that bytes are missing.
+    let chunks = ReaderStream::with_capacity(opened, CHUNK_BYTES)
+        .filter_map(|chunk| async { chunk.ok().map(Part::Chunk) });
     let parts = futures::stream::once(async { header }).chain(chunks);
     Ok(parts.map(|part| peer::InstallSnapshotRequest { part: Some(part) }))
 }
@@ -103,27 +96,25 @@ async fn receive_file(
     sha256: &[u8],
 ) -> Result<(), ReceiveError> {
     let io = |source| ReceiveError::Io { path: into.to_owned(), source };
-    let mut file = File::create(into).await.map_err(io)?;
     let mut hasher = Sha256::new();
-    let mut received_bytes = 0;
-    while let Some(part) = next_part(messages).await? {
-        let Part::Chunk(chunk) = part else {
-            return Err(WireError::Missing("snapshot chunk").into());
+    let chunks = messages.map(|message| {
+        let Some(Part::Chunk(chunk)) = message?.part else {
+            return Err(Status::invalid_argument("a message after the header has no chunk"));
         };
-        received_bytes += chunk.len() as u64;
-        if received_bytes > size_bytes {
-            return Err(ReceiveError::Damaged(format!("more than the announced {size_bytes} bytes came")));
-        }
         hasher.update(&chunk);
-        file.write_all(&chunk).await.map_err(io)?;
-    }
-    if received_bytes != size_bytes {
-        return Err(ReceiveError::Damaged(format!("{received_bytes} of {size_bytes} bytes came")));
-    }
+        Ok(chunk)
+    });
+    let received = file_transfer::receive(chunks, into, Some(size_bytes), CHUNK_TIMEOUT).await;
+    let file = received.map_err(|error| match error {
+        TransferError::Io(source) => io(source),
+        TransferError::Sender(_) | TransferError::Stalled(_) => ReceiveError::Sender(error.to_string()),
+        TransferError::TooLong { .. } | TransferError::TooShort { .. } => {
+            ReceiveError::Damaged(error.to_string())
+        }
+    })?;
     if hasher.finalize().as_slice() != sha256 {
         return Err(ReceiveError::Damaged("its SHA-256 is not the announced one".to_owned()));
     }
-    file.flush().await.map_err(io)?;
     file.sync_all().await.map_err(io)
 }
 
@@ -192,6 +183,6 @@ mod tests {
         let (dir, mut messages) = messages_of(CHUNK_BYTES + 1).await;
         messages.pop();
         let error = receive(stream_of(messages), &dir.path().join("received")).await.unwrap_err();
-        assert!(error.to_string().contains("1048576 of 1048577 bytes came"), "{error}");
+        assert!(error.to_string().contains("received 1048576 of 1048577 bytes"), "{error}");
     }
 }

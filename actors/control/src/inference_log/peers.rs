@@ -6,8 +6,8 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-use futures::Stream;
+use bytes::Bytes;
+use futures::{Stream, TryStreamExt};
 use starling_domain::NodeId;
 use starling_proto::peer::peer_record_server::{PeerRecord, PeerRecordServer};
 use starling_proto::peer::{
@@ -18,7 +18,7 @@ use starling_proto::peer::{
 };
 use starling_raft::peers::Peers;
 use starling_serving::erasure::Erasure;
-use tokio::io::AsyncReadExt;
+use tokio_util::io::ReaderStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::backgrounds::BACKGROUNDS;
@@ -137,12 +137,9 @@ impl PeerRecord for PeerRecordService {
         };
         let file = tokio::fs::File::open(tables.join(path)).await;
         let file = file.map_err(|error| Status::not_found(error.to_string()))?;
-        let chunks = futures::stream::try_unfold(file, |mut file| async move {
-            let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
-            let read =
-                file.read_buf(&mut chunk).await.map_err(|error| Status::unavailable(error.to_string()))?;
-            Ok((read > 0).then(|| (FetchRecordFileResponse { chunk: chunk.freeze() }, file)))
-        });
+        let chunks = ReaderStream::with_capacity(file, CHUNK_BYTES)
+            .map_ok(|chunk| FetchRecordFileResponse { chunk })
+            .map_err(|error| Status::unavailable(error.to_string()));
         Ok(Response::new(Box::pin(chunks)))
     }
 

@@ -7,13 +7,14 @@ use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
+use futures::TryStreamExt;
 use starling_domain::NodeId;
 use starling_proto::peer::peer_record_client::PeerRecordClient;
 use starling_proto::peer::record_files_response::File;
 use starling_proto::peer::{FetchRecordFileRequest, RecordFilesRequest, RecordFilesResponse};
 use starling_raft::artifacts::DiskFull;
+use starling_raft::file_transfer;
 use starling_raft::peers::{PeerChannel, Peers};
-use tokio::io::AsyncWriteExt;
 use tonic::{Code, Status};
 
 use super::backgrounds::BACKGROUNDS;
@@ -110,7 +111,7 @@ pub(super) async fn fetch_background(
 ) -> Result<(), String> {
     let mut source = Source { client: client(peers, node)?, copy_of: 0, is_own: false };
     let path = format!("{BACKGROUNDS}/{sha256}");
-    let fetched = while_healthy(peers, node, Box::pin(source.fetch(&path, folder))).await?;
+    let fetched = while_healthy(peers, node, Box::pin(source.fetch(&path, None, folder))).await?;
     fetched.map(drop).map_err(|error| error.to_string())
 }
 
@@ -152,16 +153,17 @@ impl Source {
                     if stamps.get(table).boot == boot && !path.ends_with(LAST_CHECKPOINT));
             if !(is_known && is_unchanged) {
                 // A file that replaces one of its size needs no space.
-                wanted.push((path, if is_known { 0 } else { *size_bytes }));
+                wanted.push((path, *size_bytes, if is_known { 0 } else { *size_bytes }));
             }
         }
-        let mut lacking_bytes = wanted.iter().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add);
-        for (path, bytes) in wanted {
+        let mut lacking_bytes = wanted.iter().map(|(_, _, bytes)| *bytes).fold(0, u64::saturating_add);
+        for (path, size_bytes, bytes) in wanted {
             if lacking_bytes > 0 {
                 copy_space::check_transfer(folder, lacking_bytes, self.is_own)??;
             }
             lacking_bytes = lacking_bytes.saturating_sub(bytes);
-            if !self.fetch(path, folder).await? {
+            // Other files may have changed since they were listed.
+            if !self.fetch(path, is_data(path).then_some(size_bytes), folder).await? {
                 return Ok(false);
             }
         }
@@ -176,22 +178,24 @@ impl Source {
     }
 
     /// Returns false if the other node does not have the file.
-    async fn fetch(&mut self, path: &str, folder: &Path) -> Result<bool, CopyError> {
+    async fn fetch(
+        &mut self,
+        path: &str,
+        expected_bytes: Option<u64>,
+        folder: &Path,
+    ) -> Result<bool, CopyError> {
         let late = |_| format!("no answer within {CHUNK_WITHIN:?}");
         let request = FetchRecordFileRequest { path: path.to_owned(), copy_of: self.copy_of };
-        let mut chunks =
+        let chunks =
             match tokio::time::timeout(CHUNK_WITHIN, self.client.fetch_file(request)).await.map_err(late)? {
                 Err(status) if status.code() == Code::NotFound => return Ok(false),
-                answer => answer?.into_inner(),
+                answer => answer?.into_inner().map_ok(|response| response.chunk),
             };
         let whole = folder.join(path);
         let aside = whole.with_extension("part");
         fs::create_dir_all(whole.parent().unwrap_or(folder))?;
-        let mut file = tokio::fs::File::create(&aside).await?;
-        while let Some(part) = tokio::time::timeout(CHUNK_WITHIN, chunks.message()).await.map_err(late)?? {
-            file.write_all(&part.chunk).await?;
-        }
-        file.flush().await?;
+        let received = file_transfer::receive(chunks, &aside, expected_bytes, CHUNK_WITHIN).await;
+        received.map_err(|error| error.to_string())?;
         fs::rename(aside, whole)?;
         Ok(true)
     }

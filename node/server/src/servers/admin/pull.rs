@@ -4,13 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use futures::StreamExt;
 use starling_domain::{Rejection, State, Version, VersionRef};
 use starling_engine::batching::declared_batching::declared_rows;
 use starling_proto::admin::pull_version_response::{Header, Part};
 use starling_proto::admin::{PullVersionRequest, PullVersionResponse};
 use tokio::fs::File;
-use tokio::io::AsyncReadExt;
+use tokio_util::io::ReaderStream;
 use tonic::Status;
 
 use super::{ResponseStream, invalid, lists, streams};
@@ -48,15 +48,12 @@ pub(super) fn stream(
         let gone = |error: std::io::Error| {
             Status::unavailable(format!("the file cannot be read: {error}; try again"))
         };
-        let mut file = File::open(path).await.map_err(gone)?;
+        let mut chunks = ReaderStream::with_capacity(File::open(path).await.map_err(gone)?, CHUNK_BYTES);
         let mut part = Part::Header(header);
         // Sending fails if the client has disconnected.
         while sender.send(Ok(PullVersionResponse { part: Some(part) })).await.is_ok() {
-            let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
-            if file.read_buf(&mut chunk).await.map_err(gone)? == 0 {
-                break;
-            }
-            part = Part::Chunk(Bytes::from(chunk));
+            let Some(chunk) = chunks.next().await else { break };
+            part = Part::Chunk(chunk.map_err(gone)?);
         }
         Ok(())
     })

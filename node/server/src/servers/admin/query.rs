@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BytesMut;
+use futures::StreamExt;
 use jiff::Timestamp;
 use serde_json::json;
 use starling_control::inference_log::Capture;
@@ -13,8 +13,8 @@ use starling_domain::resources::StatusUpdate;
 use starling_domain::{Command, ModelName, RequestId, Resource, ResourceCommand};
 use starling_proto::admin::query_response::{Column, Header, Part};
 use starling_proto::admin::{ForgetResponse, QueryRequest, QueryResponse, forget_response};
-use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc::Sender;
+use tokio_util::io::ReaderStream;
 use tonic::Status;
 use uuid::Uuid;
 
@@ -45,15 +45,12 @@ async fn send(mut answered: QueryFile, sender: &Sender<ChunkResult>) -> Result<(
     let notes = std::mem::take(&mut answered.notes);
     let columns = std::mem::take(&mut answered.columns).into_iter();
     let columns = columns.map(|(name, datatype)| Column { name, datatype }).collect();
+    let mut chunks = ReaderStream::with_capacity(&mut answered.file, CHUNK_BYTES);
     let mut part = Part::Header(Header { rows: answered.rows, notes, columns });
     // Sending fails if the client has disconnected.
     while sender.send(Ok(QueryResponse { part: Some(part) })).await.is_ok() {
-        let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
-        let read = answered.file.read_buf(&mut chunk).await;
-        if read.map_err(|error| Status::unavailable(error.to_string()))? == 0 {
-            break;
-        }
-        part = Part::Chunk(chunk.freeze());
+        let Some(chunk) = chunks.next().await else { break };
+        part = Part::Chunk(chunk.map_err(|error| Status::unavailable(error.to_string()))?);
     }
     Ok(())
 }
