@@ -507,7 +507,7 @@ fn mistakes_are_named_with_their_path() {
         (
             mlflow.clone(),
             json!({ "push": { "model": "churn" }, "rollout": "careful" }),
-            "spec.do.rollout: invalid type: string \"careful\", expected an object such as { template: careful }",
+            "spec.do.rollout: is 'careful' and must be an object such as { template: careful }",
         ),
         (mlflow, json!({ "push": { "model": "a b" } }), "spec.do.push.model: model name 'a b' must have"),
     ] {

@@ -60,7 +60,7 @@ pub fn subject_of(kind: &str, name: &str, document: Option<&str>, state: &State)
 pub fn summary_of(resource: &Resource) -> String {
     let read = || {
         let kind = KINDS.iter().find(|kind| kind.name == resource.key.kind.as_str())?;
-        (kind.summary)(serde_json::from_str(&resource.document).ok()?).ok()
+        (kind.summary)(serde_json::from_str(&resource.document).ok()?)
     };
     read().unwrap_or_default()
 }
@@ -154,12 +154,12 @@ mod tests {
             ),
             (
                 refusal(|document| document["spec"] = json!({ "slak": {} })),
-                "spec.slak: is not known here; known are slack, webhook, pagerduty, email, alertmanager, github; did you mean 'slack'?",
+                "spec: 'slak' is not known; known are slack, webhook, pagerduty, email, alertmanager, github; did you mean 'slack'?",
             ),
             (refusal(|document| document["spec"] = json!({ "slack": {} })), "spec.slack.url: is missing"),
             (
                 refusal(|document| document["spec"]["webhook"] = json!({})),
-                "spec: must name one thing, and names none or several",
+                "spec: has 2 entries and must have one of slack, webhook, pagerduty, email, alertmanager, github",
             ),
             (
                 refusal(|document| document["metadata"]["name"] = json!("the ops")),

@@ -10,10 +10,11 @@ pub mod worker_protocol;
 use std::collections::{BTreeMap, BTreeSet};
 
 use schemars::JsonSchema;
-use serde::{Deserialize, Deserializer};
+use serde::Deserialize;
 use starling_domain::{FeatureLevel, State};
 use starling_engine::explanations::{FactorOptions, FactorSign};
 
+use crate::resources::reader::present;
 use crate::resources::{FieldError, Kind, Subject};
 use crate::signals::{Monitored, Probe, Signal};
 
@@ -64,11 +65,6 @@ impl ClassLabel {
             Self::Boolean(boolean) => boolean.to_string(),
         }
     }
-}
-
-/// Refuses `null`. It would be stored although it sets nothing, and older nodes could not read the document.
-fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(value: D) -> Result<Option<T>, D::Error> {
-    T::deserialize(value).map(Some)
 }
 
 fn usual_top() -> u32 {

@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::OneOrMany;
+use crate::resources::OneOrMany;
 
 /// The form of CSV files, where it is not left to be recognised.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]

@@ -56,7 +56,7 @@ pub(crate) use self::scheduler::retry_delay;
 pub use self::scheduler::{cancel_run, new_run};
 pub use self::topic::{check_source, check_target};
 use crate::duration::ManifestDuration;
-use crate::resources::{FieldError, Kind, Subject};
+use crate::resources::{FieldError, Kind, OneOrMany, Subject};
 
 /// Values of `start`, which may also be a time.
 const STARTS: [&str; 3] = ["earliest", "latest", "committed"];
@@ -167,16 +167,6 @@ pub struct Job {
     pub finish_within: Option<ManifestDuration>,
 }
 
-/// One text, or a list of them.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
-#[serde(untagged)]
-pub enum OneOrMany {
-    /// One.
-    One(String),
-    /// Several.
-    Many(Vec<String>),
-}
-
 /// How answers are written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -255,19 +245,6 @@ pub enum IfRunning {
     Skip,
     /// The one before it is cancelled.
     Cancel,
-}
-
-impl OneOrMany {
-    pub fn as_slice(&self) -> &[String] {
-        match self {
-            Self::One(one) => std::slice::from_ref(one),
-            Self::Many(many) => many,
-        }
-    }
-
-    pub fn all(&self) -> Vec<String> {
-        self.as_slice().to_vec()
-    }
 }
 
 impl Job {

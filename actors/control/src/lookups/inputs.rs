@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use schemars::JsonSchema;
-use serde::{Deserialize, Deserializer};
+use serde::Deserialize;
 use serde_json::Value;
 use starling_domain::models::DataType;
 use starling_domain::{FeatureLevel, Resource, State};
@@ -16,6 +16,7 @@ use super::Lookup;
 use super::spec::LOOKUPS_SINCE;
 use crate::duration::ManifestDuration;
 use crate::resources::document::spec_of;
+use crate::resources::reader::present;
 use crate::resources::{FieldError, Kind, Subject, all_of, shown};
 use crate::signals::{ClusterView, Monitored, ObjectRef, Probe, Reading, Signal};
 use crate::suggestions::did_you_mean;
@@ -48,11 +49,6 @@ pub struct Binding {
     /// Let callers send the input themselves. Their value is then used.
     #[serde(default, rename = "override")]
     pub is_overridable: bool,
-}
-
-/// Keeps `null` apart from a field that is left out.
-fn present<'de, D: Deserializer<'de>>(value: D) -> Result<Option<Value>, D::Error> {
-    Value::deserialize(value).map(Some)
 }
 
 impl Inputs {

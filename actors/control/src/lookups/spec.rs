@@ -10,7 +10,7 @@ use starling_serving::request_schema::key_template::KeyTemplate;
 
 use crate::duration::ManifestDuration;
 use crate::resources::connection::{Address, Tls};
-use crate::resources::{FieldError, Kind, Secret, Subject};
+use crate::resources::{FieldError, Kind, OneOrMany, Secret, Subject};
 use crate::units::parse_bytes;
 
 pub(super) const LOOKUPS_SINCE: FeatureLevel = FeatureLevel::new(14);
@@ -97,18 +97,11 @@ pub(super) struct FeastSpec {
     /// The name of the feature service.
     pub service: String,
     /// The join key of the entity, or a list of join keys. Requests have fields with these names.
-    entity: JoinKeys,
+    entity: OneOrMany,
     /// Inputs or pass-through fields that the on-demand views of the service take. They are sent with their types.
     request_data: Option<Vec<String>>,
     /// A bearer token for the server.
     pub token: Option<Secret>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
-#[serde(untagged)]
-enum JoinKeys {
-    One(String),
-    Several(Vec<String>),
 }
 
 fn colon() -> String {
@@ -117,10 +110,7 @@ fn colon() -> String {
 
 impl FeastSpec {
     pub(super) fn join_keys(&self) -> &[String] {
-        match &self.entity {
-            JoinKeys::One(key) => std::slice::from_ref(key),
-            JoinKeys::Several(keys) => keys,
-        }
+        self.entity.as_slice()
     }
 
     pub(super) fn request_data(&self) -> &[String] {

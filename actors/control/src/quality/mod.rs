@@ -32,10 +32,10 @@ use self::custom::CustomMetricSpec;
 use crate::alerts::QUALITY_SINCE;
 use crate::duration::ManifestDuration;
 use crate::explanations::ClassLabel;
-use crate::jobs::{Csv, OneOrMany, check_table, covers};
+use crate::jobs::{Csv, check_table, covers};
 use crate::ranking::Ranking;
 use crate::resources::document::spec_of;
-use crate::resources::{FieldError, Kind, Subject};
+use crate::resources::{FieldError, Kind, OneOrMany, Subject};
 
 /// Older nodes know neither `unit` and `categorical`, nor keys of several fields, nor the options for reading labels.
 const JOIN_SETTINGS_SINCE: FeatureLevel = FeatureLevel::new(16);
@@ -377,8 +377,7 @@ impl Kind for Quality {
             return Ranking::SINCE;
         }
         let has_settings = |table: &LabelSource| {
-            let has_lists =
-                [&table.by].into_iter().chain(&table.logged_as).any(|key| matches!(key, OneOrMany::Many(_)));
+            let has_lists = [&table.by].into_iter().chain(&table.logged_as).any(OneOrMany::is_list);
             has_lists
                 || table.time_zone.is_some()
                 || table.pick.is_some()

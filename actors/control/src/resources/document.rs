@@ -11,7 +11,7 @@ use starling_domain::resources::Resource;
 use starling_domain::{FeatureLevel, KindName, ResourceKey};
 
 use super::aliases::use_released_name;
-use super::field_error::{self, shown};
+use super::field_error::shown;
 use super::{FieldError, KindInfo};
 use crate::suggestions::did_you_mean;
 
@@ -57,14 +57,24 @@ pub struct Document {
 
 impl Document {
     /// Checks a document of one of the kinds. Ignores a `status`, because people edit the output of `get`.
-    pub fn read(mut document: Value, kinds: &[KindInfo]) -> Result<Self, FieldError> {
+    pub fn read(document: Value, kinds: &[KindInfo]) -> Result<Self, FieldError> {
+        Self::read_as_written(document.clone(), &document, kinds)
+    }
+
+    /// Like [`Self::read`], for a YAML file. `written` is the same document, with numbers and booleans as the strings
+    /// in the file. A field for a string gets its value from there.
+    pub fn read_as_written(
+        mut document: Value,
+        written: &Value,
+        kinds: &[KindInfo],
+    ) -> Result<Self, FieldError> {
         let names: Vec<&str> = kinds.iter().map(|kind| kind.name).collect();
         let kind = &kinds[check_kind(&document, &names)?];
         if let Value::Object(fields) = &mut document {
             fields.remove("status");
             fields.retain(|_, value| !value.is_null());
         }
-        let (metadata, summary, needs) = (kind.read)(document.clone())?;
+        let (metadata, summary, needs) = (kind.read)(&mut document, written)?;
         for field in kind.aliased {
             use_released_name(&mut document["spec"], field);
         }
@@ -116,7 +126,7 @@ pub fn spec<Spec: DeserializeOwned>(document: &str) -> Option<Spec> {
 /// Returns the `spec` of a resource in the log, or `None` if a newer binary has written something that this
 /// one cannot read.
 pub fn spec_of<Spec: DeserializeOwned>(resource: &Resource) -> Option<Spec> {
-    let document = serde_json::from_str(&resource.document).ok()?;
-    let manifest: Manifest<Spec> = field_error::read(document).ok()?;
+    let document: Value = serde_json::from_str(&resource.document).ok()?;
+    let manifest = Manifest::<Spec>::deserialize(&document).ok()?;
     Some(manifest.spec)
 }

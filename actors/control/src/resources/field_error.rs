@@ -2,11 +2,10 @@
 
 use std::fmt::Display;
 
-use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::aliases::alias_of;
-use crate::suggestions::did_you_mean;
+use crate::suggestions::did_you_mean_if_alike;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{path}: {problem}")]
@@ -22,8 +21,6 @@ pub struct FieldError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FieldErrorKind {
     Missing,
-    /// The field needs a string, and has a value of another type.
-    ExpectedString,
     Other,
 }
 
@@ -41,7 +38,7 @@ impl FieldError {
         if known.is_empty() {
             return Self::new(path, "is not known here: nothing is to be said here");
         }
-        let meant = did_you_mean(name, known.iter().copied());
+        let meant = did_you_mean_if_alike(name, known.iter().copied()).unwrap_or_default();
         Self::new(path, format!("is not known here; known are {}{meant}", known.join(", ")))
     }
 
@@ -87,41 +84,4 @@ pub fn shown(value: &Value) -> String {
         Value::Object(_) => "an object".to_owned(),
         other => other.to_string(),
     }
-}
-
-/// Reads a document as `T`, which must refuse unknown fields.
-pub(super) fn read<T: DeserializeOwned>(document: Value) -> Result<T, FieldError> {
-    serde_path_to_error::deserialize(document).map_err(|error| {
-        let path = error.path().to_string();
-        from_serde(&path, &error.into_inner().to_string())
-    })
-}
-
-/// Rewrites an error of serde. The names that serde expects stand only in its text, in backticks.
-fn from_serde(path: &str, text: &str) -> FieldError {
-    if text.ends_with("expected map with a single key") {
-        return FieldError::new(path, "must name one thing, and names none or several");
-    }
-    // The only untagged type is a string or a list of strings.
-    if text.ends_with("expected a string") || text.contains("untagged enum") {
-        return FieldError { kind: FieldErrorKind::ExpectedString, ..FieldError::new(path, text) };
-    }
-    let mut words = text.split('`').skip(1).step_by(2);
-    let below = |word: &str| match path {
-        "." => word.to_owned(),
-        _ if path.ends_with(&format!(".{word}")) || path == word => path.to_owned(),
-        _ => format!("{path}.{word}"),
-    };
-    let Some(word) = words.next() else { return FieldError::new(path, text) };
-    if text.starts_with("missing field") {
-        return FieldError::missing(below(word));
-    }
-    if text.starts_with("duplicate field") {
-        return FieldError::twice(path, word);
-    }
-    if !text.starts_with("unknown field") && !text.starts_with("unknown variant") {
-        return FieldError::new(path, text);
-    }
-    let known: Vec<&str> = words.collect();
-    FieldError::unknown(below(word), word, &known)
 }

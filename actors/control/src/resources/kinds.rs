@@ -3,12 +3,13 @@
 use std::sync::Arc;
 
 use schemars::{JsonSchema, Schema, SchemaGenerator};
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use starling_domain::{FeatureLevel, KindName, Resource, State};
 
 use super::document::{API_VERSION, Manifest, Metadata};
-use super::{FieldError, field_error};
+use super::{FieldError, reader};
 use crate::signals::{Monitored, Probe, Signal};
 
 /// The subject of a resource. It decides how much of it a token for some models sees.
@@ -70,9 +71,9 @@ pub struct KindInfo {
     pub(crate) signals: &'static [(Signal, Probe)],
     pub(crate) findings: &'static [(&'static str, Probe)],
     pub(super) aliased: &'static [&'static str],
-    pub(super) read: fn(Value) -> Result<Checked, FieldError>,
+    pub(super) read: fn(&mut Value, &Value) -> Result<Checked, FieldError>,
     /// Describes the `spec` in a few words, even if it would be refused today.
-    pub(crate) summary: fn(Value) -> Result<String, FieldError>,
+    pub(crate) summary: fn(Value) -> Option<String>,
     pub(crate) subject: fn(&str, Option<&str>, &State) -> Subject,
     schema: fn(&mut SchemaGenerator) -> Schema,
 }
@@ -113,14 +114,14 @@ pub fn all_named<'a>(state: &'a State, kind: &str) -> impl Iterator<Item = &'a A
     kind.into_iter().flat_map(|kind| state.resources.for_kind(&kind))
 }
 
-fn read<K: Kind>(document: Value) -> Result<Checked, FieldError> {
-    let manifest: Manifest<K> = field_error::read(document)?;
+fn read<K: Kind>(document: &mut Value, written: &Value) -> Result<Checked, FieldError> {
+    let manifest: Manifest<K> = reader::read_for_storage(document, written)?;
     manifest.spec.check()?;
     Ok((manifest.metadata, manifest.spec.summary(), manifest.spec.needs()))
 }
 
-fn summary<K: Kind>(document: Value) -> Result<String, FieldError> {
-    field_error::read(document).map(|manifest: Manifest<K>| manifest.spec.summary())
+fn summary<K: Kind>(document: Value) -> Option<String> {
+    Manifest::deserialize(&document).ok().map(|manifest: Manifest<K>| manifest.spec.summary())
 }
 
 fn subject<K: Kind>(name: &str, document: Option<&str>, state: &State) -> Subject {

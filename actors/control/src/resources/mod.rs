@@ -7,9 +7,12 @@ pub mod controller;
 pub mod document;
 mod field_error;
 pub mod kinds;
+mod one_or_many;
+pub mod reader;
 pub mod secret;
 
 pub use document::Document;
 pub use field_error::{FieldError, FieldErrorKind, shown};
 pub use kinds::{Kind, KindInfo, Subject, all_named, all_of};
+pub use one_or_many::OneOrMany;
 pub use secret::{Secret, SecretError};

@@ -151,7 +151,7 @@ fn parse(text: &str, file: &Path, folder: &Path) -> Result<Vec<ParsedManifest>, 
             }
             _ => {
                 manifests.push(ParsedManifest::Declared(
-                    raw_values::resource(document, &written).map_err(invalid)?,
+                    Document::read_as_written(document, &written, KINDS).map_err(invalid)?,
                 ));
                 continue;
             }
@@ -250,7 +250,7 @@ fn beside(
         let spec = wrapper.map_or_else(|| value.clone(), |wrapper| serde_json::json!({ wrapper: value }));
         serde_json::json!({ "apiVersion": API_VERSION, "kind": kind, "metadata": { "name": name }, "spec": spec })
     };
-    let document = raw_values::resource(of(model), &of(written)).map_err(|error| {
+    let document = Document::read_as_written(of(model), &of(written), KINDS).map_err(|error| {
         let of_value = wrapper.map_or_else(|| "spec".to_owned(), |wrapper| format!("spec.{wrapper}"));
         let path = error.path.replacen(&of_value, &format!("spec.{field}"), 1);
         FieldError { path, ..error }
@@ -293,7 +293,7 @@ fn remote_of(model: &str, label: &str, document: &Value, written: &Value) -> Par
         serde_json::json!({ "apiVersion": API_VERSION, "kind": Remote::NAME, "metadata": { "name": name }, "spec": spec })
     };
     let in_version = |error: FieldError| FieldError { path: error.path.replacen("spec", &path, 1), ..error };
-    raw_values::resource(of(document), &of(written)).map(Some).map_err(in_version)
+    Document::read_as_written(of(document), &of(written), KINDS).map(Some).map_err(in_version)
 }
 
 fn in_words(error: &serde_saphyr::Error) -> String {

@@ -6,11 +6,6 @@ use std::fmt;
 use serde::Deserialize;
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
-use starling_control::catalog::KINDS;
-use starling_control::resources::{Document, FieldError, FieldErrorKind};
-
-/// Most numbers and booleans of one resource that are replaced by their texts.
-const TEXTS_MAX: usize = 1_000;
 
 /// Returns `document` with its numbers and booleans as the texts in `yaml`.
 pub fn texts(yaml: &str, document: &Value) -> Value {
@@ -19,44 +14,6 @@ pub fn texts(yaml: &str, document: &Value) -> Value {
     });
     // A number with a tag, such as `!!int 7`, cannot be read as a text.
     read.unwrap_or_else(|_| document.clone())
-}
-
-/// Reads a resource. If a field needs a text and the document has a number or a boolean there, the field gets
-/// the text from `written`, which is the same document from [`texts`].
-pub fn resource(mut document: Value, written: &Value) -> Result<Document, FieldError> {
-    for _ in 0..TEXTS_MAX {
-        match Document::read(document.clone(), KINDS) {
-            Err(error) if error.kind == FieldErrorKind::ExpectedString => {
-                if !take_written(&mut document, written, &format!(".{}", error.path)) {
-                    return Err(error);
-                }
-            }
-            read => return read,
-        }
-    }
-    Document::read(document, KINDS)
-}
-
-/// Replaces the value at the path, such as `.spec.from[0]`, by the text in `written`. Returns false if that
-/// changes nothing.
-fn take_written(value: &mut Value, written: &Value, path: &str) -> bool {
-    if path.is_empty() {
-        let is_changed = *value != *written;
-        value.clone_from(written);
-        return is_changed;
-    }
-    match value {
-        Value::Object(fields) => fields.iter_mut().any(|(name, field)| {
-            let below = path.strip_prefix('.').and_then(|path| path.strip_prefix(name.as_str()));
-            let below = below.zip(written.get(name.as_str()));
-            below.is_some_and(|(path, written)| take_written(field, written, path))
-        }),
-        Value::Array(items) => items.iter_mut().enumerate().any(|(index, item)| {
-            let below = path.strip_prefix(&format!("[{index}]")).zip(written.get(index));
-            below.is_some_and(|(path, written)| take_written(item, written, path))
-        }),
-        _ => false,
-    }
 }
 
 /// Reads the same YAML again, and asks for a text wherever the value is a number or a boolean.
@@ -106,6 +63,8 @@ impl<'de> Visitor<'de> for AsWritten<'_> {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use starling_control::catalog::KINDS;
+    use starling_control::resources::Document;
 
     use super::*;
 
@@ -135,7 +94,7 @@ mod tests {
             "apiVersion: starling/v1\nkind: Contact\nmetadata: { name: no, labels: { cost.of: 1.10, cost: 2.0 } }\n\
              spec: { slack: { url: { env: SLACK_URL } } }\n",
         );
-        let read = resource(document, &written).unwrap();
+        let read = Document::read_as_written(document, &written, KINDS).unwrap();
         assert_eq!(
             &*read.text,
             r#"{"apiVersion":"starling/v1","kind":"Contact","metadata":{"labels":{"cost":"2.0","cost.of":"1.10"},"name":"no"},"spec":{"slack":{"url":{"env":"SLACK_URL"}}}}"#
@@ -146,7 +105,40 @@ mod tests {
     fn what_is_no_text_either_is_refused() {
         let (document, written) =
             read("apiVersion: starling/v1\nkind: Contact\nmetadata: { name: [a] }\nspec: { slack: {} }\n");
-        let refused = resource(document, &written).unwrap_err().to_string();
-        assert_eq!(refused, "metadata.name: invalid type: sequence, expected a string");
+        let refused = Document::read_as_written(document, &written, KINDS).unwrap_err().to_string();
+        assert_eq!(refused, "metadata.name: is a list and must be a string");
+    }
+
+    #[test]
+    fn a_resource_is_stored_with_the_types_of_its_fields() {
+        let stored = |kind: &str, spec: &str| {
+            let (document, written) = read(&format!(
+                "apiVersion: starling/v1\nkind: {kind}\nmetadata: {{ name: a }}\nspec: {spec}"
+            ));
+            match Document::read_as_written(document, &written, KINDS) {
+                Ok(document) => document.text.to_string(),
+                Err(error) => error.to_string(),
+            }
+        };
+        let job = |csv: &str| stored("Job", &format!("{{ model: m, from: /in.csv, to: /out/, csv: {csv} }}"));
+        let alert = |count: &str| {
+            stored("Alert", &format!("{{ when: {{ signal: errorRatio, above: 1%, minRequests: {count} }} }}"))
+        };
+        for (found, expected) in [
+            (job("{ missing: -99 }"), r#""missing":"-99""#),
+            (job("{ missing: [1.10, no] }"), r#""missing":["1.10","no"]"#),
+            (job("{ missing: {} }"), "spec.csv.missing: must be a string or a list of strings"),
+            (alert("'1_000'"), r#""minRequests":1000"#),
+            (alert("many"), "minRequests: is 'many' and must be a whole number such as 1000"),
+        ] {
+            assert!(found.contains(expected), "{found}");
+        }
+    }
+
+    #[test]
+    fn a_number_for_a_string_is_refused_if_its_spelling_is_lost() {
+        let (document, _) = read("apiVersion: starling/v1\nkind: Contact\nmetadata: { name: 1.10 }");
+        let refused = Document::read(document, KINDS).unwrap_err();
+        assert_eq!(refused.to_string(), "metadata.name: is 1.1 and must be a string");
     }
 }

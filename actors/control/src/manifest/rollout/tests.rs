@@ -513,11 +513,11 @@ fn mistakes_are_named_with_the_path_and_what_would_be_right() {
         ),
         (
             strategy("{ shadow: { shadow: 10m } }"),
-            "spec.strategy.shadow.shadow: is not known here; known are for, minRequests, portion, when, comparison; did you mean 'when'?",
+            "spec.strategy.shadow.shadow: is not known here; known are for, minRequests, portion, when, comparison",
         ),
         (
             with("gates: [{ f1: { min: 90% } }]"),
-            "spec.gates[0]: 'f1' is not known; known are errorRate, errorRateDifference, latencyP50, latencyP90, latencyP95, latencyP99, agreement, rewardDifference, quality; did you mean 'quality'?",
+            "spec.gates[0]: 'f1' is not known; known are errorRate, errorRateDifference, latencyP50, latencyP90, latencyP95, latencyP99, agreement, rewardDifference, quality",
         ),
         (
             with("gates: [{ errorRate: { max: 0.01 } }]"),
@@ -542,7 +542,7 @@ fn mistakes_are_named_with_the_path_and_what_would_be_right() {
         ),
         (
             with("gates: [{ rewardDifference: { maxDrop: 1, window: 5m } }]"),
-            "spec.gates[0].rewardDifference.window: is not known here; known are maxDrop, minSamples, alpha; did you mean 'minSamples'?",
+            "spec.gates[0].rewardDifference.window: is not known here; known are maxDrop, minSamples, alpha",
         ),
         (with("gates: { errorRate: { max: 1% } }"), "spec.gates: is an object and must be a list"),
         (
