@@ -79,8 +79,18 @@ pub(super) struct Scope<'a> {
 pub(super) struct ResourceView<'a> {
     scope: Scope<'a>,
     pub(super) access: Access,
-    /// `Some` for an alert, whose details are each about another thing. True if they have only figures.
-    alert: Option<bool>,
+    details: Details,
+}
+
+/// Decides the access to the details of a resource's status.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Details {
+    /// They have the access of the resource.
+    Inherited,
+    /// Each detail of an alert has the access of the object that it describes.
+    PerObject,
+    /// The same, but they contain only figures, so nothing is redacted.
+    FiguresPerObject,
 }
 
 impl<'a> Scope<'a> {
@@ -133,8 +143,14 @@ impl<'a> Scope<'a> {
     pub(super) fn for_document(self, key: &ResourceKey, document: Option<&str>) -> ResourceView<'a> {
         let access = self.access(|| subject_of(key.kind.as_str(), key.name.as_str(), document, self.state));
         let is_limited_alert = !self.models.are_all() && key.kind.as_str() == Alert::NAME;
-        let alert = is_limited_alert.then(|| document.is_some_and(alerts::has_only_figures));
-        ResourceView { scope: self, access, alert }
+        let details = if !is_limited_alert {
+            Details::Inherited
+        } else if document.is_some_and(alerts::has_only_figures) {
+            Details::FiguresPerObject
+        } else {
+            Details::PerObject
+        };
+        ResourceView { scope: self, access, details }
     }
 
     /// The resource that had this name at a log entry. A later one of the same name may be another team's.
@@ -165,7 +181,7 @@ impl ResourceView<'_> {
 
     /// The access to one detail.
     pub(super) fn for_detail(&self, about: &str) -> Access {
-        if self.alert.is_some() { self.scope.for_thing(about) } else { self.access }
+        if self.details == Details::Inherited { self.access } else { self.scope.for_thing(about) }
     }
 
     /// `None` if the detail is hidden. Names that begin with a dot are a controller's notes to itself.
@@ -174,7 +190,7 @@ impl ResourceView<'_> {
             _ if about.starts_with('.') => None,
             Access::Nothing => None,
             Access::All => Some(json.to_owned()),
-            _ if self.alert == Some(true) => Some(json.to_owned()),
+            _ if self.details == Details::FiguresPerObject => Some(json.to_owned()),
             Access::Document | Access::NamesAndNumbers => Some(names_and_numbers(json)),
         }
     }
