@@ -74,6 +74,7 @@ mod route;
 pub mod run;
 mod schema;
 mod secret;
+mod short_help;
 pub mod source_config;
 mod status;
 mod step_files;
@@ -136,6 +137,10 @@ Exit codes:
 #[derive(Debug, Subcommand)]
 enum CliCommand {
     /// Start a node
+    #[command(after_help = "Examples:
+  starling serve
+  starling serve --config starling.toml
+  starling serve --host 10.0.0.2 --secret-file secret --join 10.0.0.1:8003")]
     Serve(Box<ServeArgs>),
     /// Push, pull, import and delete model versions
     #[command(subcommand)]
@@ -240,7 +245,8 @@ impl Cli {
     /// Parses the command line. Ends the process if it is invalid.
     pub fn typed() -> Self {
         let words = listing::split_kind_and_name(std::env::args_os().collect());
-        let matches = help_groups::with_groups(Self::command()).try_get_matches_from(words);
+        let command = help_groups::with_groups(short_help::with_short_help(Self::command()));
+        let matches = command.try_get_matches_from(words);
         matches.and_then(|matches| Self::from_arg_matches(&matches)).unwrap_or_else(|error| {
             let typed = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
             let error = other_tools::with_suggestion(error, &Self::command(), typed);

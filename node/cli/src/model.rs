@@ -100,8 +100,6 @@ pub struct PushArgs {
     /// mlflow-2]
     #[arg(long)]
     label: Option<String>,
-    #[command(flatten)]
-    version: VersionSpec,
     /// Do not wait for the nodes to load the version
     #[arg(long)]
     no_wait: bool,
@@ -115,6 +113,8 @@ pub struct PushArgs {
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: ProgressFormat,
+    #[command(flatten)]
+    version: VersionSpec,
 }
 
 #[derive(Debug, Args)]
@@ -288,9 +288,7 @@ pub fn print_ready(Version { model, label, engine, .. }: &Version) -> Result<(),
     let shown = if is_of_python { format!(": {engine}") } else { String::new() };
     output::print_done(&format!("{model} {label} is ready{shown}"))?;
     if engine.starts_with("native engine (equal to") && !engine.contains(EQUALS_TRAINING) {
-        output::remark(
-            "the native engine was compared with the loaded file; --sample-predictions compares it with the training",
-        );
+        output::remark("to compare it with your training run too, pass --sample-predictions");
     }
     Ok(())
 }

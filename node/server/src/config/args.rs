@@ -50,6 +50,11 @@ impl Args for ServeArgs {
                 // `--insecure` without a value means true.
                 Field::Flag(_) => arg.num_args(0..=1).require_equals(true).default_missing_value("true"),
                 _ if key.field.repeats() => arg.action(ArgAction::Append).value_name("LIST"),
+                Field::Path(_) | Field::OptionalPath(_) => arg.value_name("PATH"),
+                Field::Port(_) => arg.value_name("PORT"),
+                Field::Integer(..) => arg.value_name("NUMBER"),
+                Field::Bytes(..) => arg.value_name("SIZE"),
+                Field::Duration(..) => arg.value_name("DURATION"),
                 _ => arg.value_name("VALUE"),
             })
         })

@@ -213,7 +213,7 @@ pub(crate) const KEYS: &[ConfigKey] = &[
     key(SHADOWS, "shadow_examples_max", Field::Integer(0, 1_000, |s| &mut s.shadow_examples_max), "32",
         "Number of recent disagreements kept in memory per shadow, with the first values of their tensors, for `starling rollout examples`. 0 turns this off."),
     key(FEEDBACK, "feedback_horizon", Field::Duration(MINUTE, YEAR, |s| &mut s.feedback_horizon), "30d",
-        "How long after a prediction its feedback (a label or reward) still counts, by the cluster's clock. Later feedback is stored but not counted."),
+        "How long after a prediction its reward still counts in an experiment, by the cluster's clock. A later reward is stored but not counted. Labels have no such limit."),
     key(FEEDBACK, "feedback_flush_interval", Field::Duration(Duration::from_millis(250), MINUTE, |s| &mut s.feedback_flush_interval), "250ms",
         "How often the node writes the totals of new feedback to the Raft log."),
     key(FEEDBACK, "feedback_outbox_bytes_max", Field::Bytes(0, |s| &mut s.feedback_outbox_bytes_max), "256MiB",
