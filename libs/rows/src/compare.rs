@@ -145,7 +145,7 @@ fn different_inputs(one: &Model, other: &Model) -> RowsError {
         inputs.collect::<Vec<_>>().join(", ")
     };
     RowsError::Refused(format!(
-        "the versions take different inputs, so that nothing can be asked of both: {}; and {}",
+        "the versions take different inputs, so no row can be sent to both: {}; and {}",
         listed(one),
         listed(other)
     ))

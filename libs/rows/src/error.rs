@@ -21,12 +21,12 @@ const CAUSES: [(&str, &str); 16] = [
     ("status code: 403", "access is denied (403)"),
     ("status code: 404", "it does not exist (404)"),
     ("status code: 429", "the store is overloaded (429)"),
-    ("status code: 5", "the store has answered with a server error"),
+    ("status code: 5", "the store returned a server error"),
     ("connection refused", "the connection is refused"),
     ("authentication failed", "the authentication has failed"),
     ("permission denied", "access is denied"),
     ("no space left", "the disk is full"),
-    ("timed out", "the store has not answered in time"),
+    ("timed out", "the store did not respond in time"),
     ("error sending request", "the store cannot be reached"),
     ("does not exist", "a table, column or file does not exist"),
     ("no such", "a table, column or file does not exist"),
@@ -75,7 +75,7 @@ pub enum RowsError {
         path: String,
     },
     /// A file was changed while a run read it.
-    #[error("{path}: it has changed since the run looked at it; run it again")]
+    #[error("{path}: the file has changed since the run was planned; start a new run")]
     Changed {
         /// Path or address of the file.
         path: String,
@@ -93,7 +93,7 @@ pub enum RowsError {
     #[error("the inference log is empty; `capture: {{}}` in a Model's spec turns logging on")]
     NothingRecorded,
     /// The reader of the output is gone.
-    #[error("nobody reads the answers any more")]
+    #[error("the reader of the output has closed the pipe")]
     NobodyReads,
 }
 
@@ -114,7 +114,7 @@ impl RowsError {
                 reason.clone().map(|text| format!("{path}: {text}"))
             }
             Self::NoPlace { path, .. } => {
-                Reason::quoting(format!("{path}: the table lacks a column of the output"), self)
+                Reason::quoting(format!("{path}: the table is missing a column of the output"), self)
             }
             Self::Model(_) => Reason::quoting("the model failed", self),
             Self::NoColumn { option, problem } => problem.clone().map(|text| format!("{option}: {text}")),

@@ -149,7 +149,7 @@ impl FeatureSet {
             for row in (0..lists.len()).filter(|row| lists.is_valid(*row)) {
                 let list = lists.value(row);
                 if list.len() > ELEMENTS_MAX {
-                    let reason = format!("only the first {ELEMENTS_MAX} elements of its lists are looked at");
+                    let reason = format!("only the first {ELEMENTS_MAX} elements of its lists are compared");
                     self.left_out.insert(name.to_owned(), reason);
                 }
                 let elements = cast(&list.slice(0, list.len().min(ELEMENTS_MAX)), &DataType::Float64)?;
@@ -160,7 +160,7 @@ impl FeatureSet {
             return Ok(());
         }
         if column.data_type().is_nested() {
-            let reason = "of lists and objects, only lists of numbers are looked at";
+            let reason = "nested columns are compared only if they are lists of numbers";
             self.left_out.insert(name.to_owned(), reason.to_owned());
             return Ok(());
         }
@@ -199,7 +199,8 @@ impl FeatureSet {
         self.by_name.values_mut().flat_map(|feature| &mut feature.measured).for_each(Measured::settle_files);
         let has_names = |values: &ColumnValues| matches!(values, ColumnValues::Categories(words) if words.len() > WORDS_MAX);
         for (name, _) in self.by_name.extract_if(.., |_, feature| has_names(&feature.values)) {
-            let reason = format!("it has more than {WORDS_MAX} different texts, as names have");
+            let reason =
+                format!("it has more than {WORDS_MAX} distinct values, so it looks like an identifier");
             self.left_out.insert(name, reason);
         }
     }
@@ -239,8 +240,8 @@ mod tests {
         }
         features.settle();
         let left_out = [
-            ("customer", "it has more than 1000 different texts, as names have"),
-            ("pixels", "only the first 256 elements of its lists are looked at"),
+            ("customer", "it has more than 1000 distinct values, so it looks like an identifier"),
+            ("pixels", "only the first 256 elements of its lists are compared"),
         ];
         let found = features.left_out.iter().map(|(name, reason)| (name.as_str(), reason.as_str()));
         assert_eq!(found.collect::<Vec<_>>(), left_out);

@@ -19,7 +19,7 @@ pub fn object(message: &[u8]) -> Result<Json<'_>, String> {
         (Err(SyntaxError::NotUtf8(error)), _) => format!(": {error}"),
         (Err(SyntaxError::NotJson(error)), _) => format!(": {error}"),
     };
-    Err(format!("it is no JSON object{reason}"))
+    Err(format!("the message is not a JSON object{reason}"))
 }
 
 /// The part of a message that holds the row, such as `after` or `payload.after` in messages of Debezium.
@@ -65,7 +65,8 @@ mod tests {
         let message = b"\0\0\0\0\x07\x06p-1";
         for reason in [object(message).unwrap_err(), row(message, "after").unwrap_err()] {
             assert!(
-                reason.starts_with("it is no JSON object") && reason.contains("set schema.registry.url"),
+                reason.starts_with("the message is not a JSON object")
+                    && reason.contains("set schema.registry.url"),
                 "{reason}"
             );
         }

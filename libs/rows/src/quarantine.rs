@@ -95,9 +95,9 @@ impl RowWarnings {
     /// One sentence for each count that is not 0.
     pub fn notes(&self) -> Vec<String> {
         let said = [
-            (&self.empty_rows, "rows without any value, passed over"),
+            (&self.empty_rows, "rows without any value, skipped"),
             (&self.short_rows, "rows that end early; their last columns are missing"),
-            (&self.missing, "values such as '?' or '-', taken for missing numbers"),
+            (&self.missing, "values such as '?' or '-', read as missing numbers"),
         ];
         let counted = said.into_iter().map(|(count, what)| (count.load(Ordering::Relaxed), what));
         let counts = counted.filter(|(count, _)| *count > 0).map(|(count, what)| format!("{what}: {count}"));
@@ -167,7 +167,7 @@ impl Quarantine {
     pub fn take(&self, row: BadRow) -> Result<(), RowsError> {
         let mut taken = self.taken.lock();
         if taken.is_discarded {
-            return Err(RowsError::Refused("the work was given up".to_owned()));
+            return Err(RowsError::Refused("the run was aborted".to_owned()));
         }
         taken.count += 1;
         let said = match &row.column {

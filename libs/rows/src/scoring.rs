@@ -392,8 +392,10 @@ impl<'a> Answers<'a> {
         }
         for (place, (field, values)) in columns.into_iter().enumerate() {
             if self.fields.get(place) != Some(&field) {
-                let reason =
-                    format!("output '{}' has another form for some rows than for others", field.name());
+                let reason = format!(
+                    "output '{}' has a different type or shape for some rows than for others",
+                    field.name()
+                );
                 return Err(RowsError::Model(reason));
             }
             self.columns[place].push(values);

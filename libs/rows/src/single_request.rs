@@ -100,7 +100,7 @@ pub async fn read(path: &Path, inputs: &[ColumnSpec], rows_max: usize) -> Result
         RowsError::Refused(format!("{}, column '{column}': {reason}", first.origin(row)))
     })?;
     if values.iter().any(|values| values.alike_from(0, batch.num_rows()) < batch.num_rows()) {
-        let reason = "its rows have lists of different lengths, or a gap beside integers beyond 2^53; `starling run` scores them";
+        let reason = "its rows have lists of different lengths, or missing values together with integers beyond 2^53; `starling run` scores them";
         return Err(RowsError::file(name, reason));
     }
     let tensors = values.iter().map(|values| values.tensor(0..batch.num_rows())).collect();

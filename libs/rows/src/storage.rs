@@ -55,7 +55,7 @@ fn require_allowed(path: &Path) -> Result<(), RowsError> {
     if real.is_some_and(|real| allowed.iter().any(|folder| real.starts_with(folder))) {
         Ok(())
     } else {
-        Err(RowsError::file(path.display(), "it lies outside the places that jobs may use here"))
+        Err(RowsError::file(path.display(), "the path is outside the locations that jobs may use here"))
     }
 }
 

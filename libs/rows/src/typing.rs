@@ -85,7 +85,7 @@ impl ColumnType {
     fn words(self) -> &'static str {
         match self {
             Self::Boolean => "true or false",
-            Self::Integer => "a whole number",
+            Self::Integer => "an integer",
             Self::Number => "a number",
             Self::Text => "text",
         }
@@ -216,8 +216,8 @@ mod tests {
         assert_eq!(
             invalid,
             [
-                (4, "'9.5' is not a whole number; --text keeps such a column as it is".to_owned()),
-                (5, "'x' is not a whole number; --text keeps such a column as it is".to_owned())
+                (4, "'9.5' is not an integer; --text keeps such a column as it is".to_owned()),
+                (5, "'x' is not an integer; --text keeps such a column as it is".to_owned())
             ]
         );
         let (array, invalid) = typed(&column, ColumnType::Number);

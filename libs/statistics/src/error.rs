@@ -5,7 +5,7 @@ use thiserror::Error;
 #[derive(Debug, Clone, PartialEq, Error)]
 pub enum InferenceError {
     /// A level or probability is outside of its unit interval.
-    #[error("{what} is {got}, but must lie between 0 and 1")]
+    #[error("{what} is {got}, but must be between 0 and 1")]
     NotBetweenZeroAndOne {
         /// Name of the number.
         what: &'static str,
@@ -26,7 +26,7 @@ pub enum InferenceError {
         got: f64,
     },
     /// A number is outside of its declared range.
-    #[error("{what} is {got}, but must lie in {lower} to {upper}")]
+    #[error("{what} is {got}, but must be in the range {lower} to {upper}")]
     OutOfRange {
         what: &'static str,
         got: f64,

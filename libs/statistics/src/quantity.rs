@@ -137,7 +137,7 @@ mod tests {
         }
         assert!(Probability::new(0.0).is_ok() && Probability::new(1.0).is_ok());
         assert!(Probability::new(1.000_001).is_err() && Probability::new(f64::NAN).is_err());
-        assert_eq!(Alpha::new(2.0).unwrap_err().to_string(), "alpha is 2, but must lie between 0 and 1");
+        assert_eq!(Alpha::new(2.0).unwrap_err().to_string(), "alpha is 2, but must be between 0 and 1");
     }
 
     #[test]

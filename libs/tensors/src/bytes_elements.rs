@@ -9,7 +9,7 @@ pub const LENGTH_BYTES: usize = 4;
 pub enum BadFraming {
     #[error("element {element} has no complete length of 4 bytes at byte {offset}")]
     Length { element: usize, offset: usize },
-    #[error("element {element} says it has {length} bytes, but {left} are left")]
+    #[error("element {element} declares {length} bytes, but {left} are left")]
     Content { element: usize, length: usize, left: usize },
     #[error("expected {expected} elements, got {got}")]
     Count { expected: usize, got: usize },
@@ -120,7 +120,7 @@ mod tests {
         assert_eq!(check(&[], 0), Ok(()));
         assert_eq!(
             check(&[0xff, 0xff, 0xff, 0xff], 1).unwrap_err().to_string(),
-            "element 0 says it has 4294967295 bytes, but 0 are left"
+            "element 0 declares 4294967295 bytes, but 0 are left"
         );
     }
 }

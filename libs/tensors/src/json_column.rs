@@ -23,7 +23,7 @@ pub enum ColumnError {
     ListLength { length: i64, known: i64 },
     #[error("the number is out of the range of {0}")]
     OutOfRange(&'static str),
-    #[error("has a fraction beside integers that are too large for FP64")]
+    #[error("has a fraction together with integers that are too large for FP64")]
     TooLargeForFloats,
     #[error("b64 must be a string in base64")]
     NotBase64,
@@ -378,7 +378,7 @@ impl<'s> JsonColumn<'s> {
             DataType::Bool => ("true or false", "booleans"),
             DataType::Bytes => ("a string or {\"b64\": …}", "strings"),
             float if float.is_float() => ("a number", "numbers"),
-            _ => ("a whole number", "whole numbers"),
+            _ => ("an integer", "integers"),
         }
     }
 

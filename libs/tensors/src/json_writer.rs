@@ -25,9 +25,9 @@ pub enum Style {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
-    #[error("{0} has no JSON form; ask for it as binary tensor data (binary_data)")]
+    #[error("{0} cannot be represented in JSON; request it as binary tensor data (binary_data)")]
     NoJsonForm(String),
-    #[error("an element is not UTF-8, which JSON needs; ask for it as binary tensor data (binary_data)")]
+    #[error("an element is not UTF-8, which JSON needs; request it as binary tensor data (binary_data)")]
     NotUtf8,
     #[error("an output has fewer elements than its shape")]
     CutOff,

@@ -32,7 +32,7 @@ pub const UNREAD_TYPE: &str = "UNREAD";
 /// as binary, they are base64.
 pub const STRINGS_PARAMETER: &str = "starling_mlflow_strings";
 pub const NULL_REFUSED: &str =
-    "data has a null; a value that is missing is NaN in floats, and other types have no word for it";
+    "data has a null; a missing value is NaN in floats, and other types cannot represent one";
 
 /// The value that means the same to a model of records as a key that is left out.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -123,7 +123,7 @@ mod tests {
         }
         let refused =
             as_written(json!([[1, 2], [3, 4], [5, 6]]), "FP32", vec![2, 3]).unwrap_err().to_string();
-        assert_eq!(refused, "data is nested as [3, 2], shape says [2, 3]");
+        assert_eq!(refused, "data is nested as [3, 2], but shape is [2, 3]");
     }
 
     #[test]
@@ -182,11 +182,11 @@ mod tests {
         let refused =
             |value: Value, datatype: &str| from_json(value, datatype, &[-1]).unwrap_err().to_string();
         assert_eq!(refused(json!([256]), "UINT8"), "a number is out of the range of UINT8");
-        assert_eq!(refused(json!([1.5]), "INT64"), "a value is no whole number, INT64 needs one");
+        assert_eq!(refused(json!([1.5]), "INT64"), "a value is not an integer, which INT64 requires");
         assert_eq!(refused(json!(["a"]), "FP32"), "datatype is FP32, data has strings");
         assert_eq!(
             refused(json!([[1, 2], [3]]), "FP32"),
-            "data is nested unevenly: a list of 1 stands beside one of 2"
+            "data is nested unevenly: a list of 1 follows one of 2"
         );
         assert_eq!(refused(json!([[1], 2]), "FP32"), "data is nested unevenly");
     }

@@ -22,11 +22,11 @@ pub enum DataError {
     Shape(Vec<i64>),
     #[error("shape {shape:?} has {wanted} elements, data has {count}")]
     Count { shape: Vec<i64>, wanted: usize, count: usize },
-    #[error("data is nested as {nesting:?}, shape says {shape:?}")]
+    #[error("data is nested as {nesting:?}, but shape is {shape:?}")]
     Nesting { nesting: Vec<i64>, shape: Vec<i64> },
     #[error("datatype '{0}' is not known")]
     UnknownType(String),
-    #[error("{0} has no JSON form; send it as binary tensor data (binary_data_size)")]
+    #[error("{0} cannot be represented in JSON; send it as binary tensor data (binary_data_size)")]
     NoJsonForm(&'static str),
     #[error("{NULL_REFUSED}")]
     Null,
@@ -34,10 +34,10 @@ pub enum DataError {
     WrongKind(&'static str, &'static str),
     #[error("a number is out of the range of {0}")]
     OutOfRange(&'static str),
-    #[error("a value is no whole number, {0} needs one")]
+    #[error("a value is not an integer, which {0} requires")]
     Fraction(&'static str),
     #[error(
-        "a number is out of the range of {0}, or has lost digits beside numbers with a point; write all of them without"
+        "a number is out of the range of {0}, or has lost digits because other numbers have a decimal point; write all of them as integers"
     )]
     Inexact(&'static str),
 }
@@ -354,7 +354,7 @@ impl<'de> Visitor<'de> for AtDepth<'_> {
         let known = &mut nesting[self.depth];
         if *known != UNKNOWN_LENGTH && *known != length {
             return Err(A::Error::custom(format!(
-                "data is nested unevenly: a list of {length} stands beside one of {known}"
+                "data is nested unevenly: a list of {length} follows one of {known}"
             )));
         }
         *known = length;

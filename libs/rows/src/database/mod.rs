@@ -79,7 +79,7 @@ impl DatabaseAddress {
         // The name may stand in statements without quotes.
         let is_plain = |letter: char| letter.is_ascii_alphanumeric() || letter == '_' || letter == '.';
         if !table.chars().all(is_plain) || table.starts_with(|letter: char| letter.is_ascii_digit()) {
-            let reason = "a table is called by letters, digits and _, with its schema before a dot";
+            let reason = "a table name consists of letters, digits and _, with its schema before a dot";
             return Some(Err(RowsError::file(address, reason)));
         }
         Some(Ok(Self {
@@ -333,7 +333,7 @@ impl DatabaseAddress {
         let what = if self.partition.is_whole() { "table" } else { "partition" };
         Err(RowsError::file(
             self,
-            format!("the {what} is there already; --write append adds to it, --write replace empties it"),
+            format!("the {what} already exists; --write append adds to it, --write replace empties it"),
         ))
     }
 }

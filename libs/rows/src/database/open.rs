@@ -51,7 +51,7 @@ impl DatabaseAddress {
                 toml::Value::Integer(_) | toml::Value::Float(_) | toml::Value::Boolean(_) => {
                     value.to_string()
                 }
-                _ => return Err(invalid(&format!("{key} must be a text, a number, true or false"))),
+                _ => return Err(invalid(&format!("{key} must be a string, a number, true or false"))),
             };
             match key.as_str() {
                 "driver" => driver = Some(value),

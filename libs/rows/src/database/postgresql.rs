@@ -140,7 +140,7 @@ pub(super) fn as_storable(column: &ArrayRef, to: &Field) -> Result<ArrayRef, Row
         };
         let id = uuid_bytes(text).ok_or_else(|| {
             let name = to.name();
-            let said = |value: &str| format!("column '{name}' was read as UUIDs, and {value} is none");
+            let said = |value: &str| format!("column '{name}' was read as UUIDs, and {value} is not a UUID");
             RowsError::Unusable(Reason::quoting(said("a value"), said(&format!("'{text}'"))))
         })?;
         ids.append_value(id)?;
@@ -199,7 +199,7 @@ mod tests {
         let back = storable(&schema.fields()[0]);
         assert_eq!(as_storable(plain.column(0), &back).unwrap().as_fixed_size_binary().value(0), BYTES);
         let other: ArrayRef = Arc::new(StringArray::from(vec!["7"]));
-        assert!(as_storable(&other, &back).unwrap_err().to_string().contains("'7' is none"));
+        assert!(as_storable(&other, &back).unwrap_err().to_string().contains("'7' is not a UUID"));
     }
 
     #[test]

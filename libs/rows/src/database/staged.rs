@@ -389,7 +389,7 @@ fn rounded_column(table: &Schema, rows: &RecordBatch) -> Option<String> {
     };
     let name = table.fields().iter().find(has_fraction)?.name();
     Some(format!(
-        "column '{name}' holds whole numbers, and would round the output; change its type, or write elsewhere"
+        "column '{name}' holds integers, and would round the output; change its type, or write elsewhere"
     ))
 }
 

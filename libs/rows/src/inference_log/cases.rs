@@ -48,7 +48,7 @@ pub async fn take(
         rows = without(&rows, condition).await?;
     }
     let Some(given) = rows.column_by_name("inputs").and_then(|column| column.as_struct_opt()) else {
-        let columns = "the query must give whole rows of the model's table: begin it with SELECT *";
+        let columns = "the query must return complete rows of the model's table: begin it with SELECT *";
         return Err(RowsError::Refused(columns.to_owned()));
     };
     // The model has defaults for these.
@@ -68,8 +68,7 @@ pub async fn take(
             Err(invalid) => invalid,
             Ok(values) => {
                 if values.iter().any(|values| values.alike_from(0, rows.num_rows()) < rows.num_rows()) {
-                    let reason =
-                        "the rows have lists of different lengths, or a gap beside integers beyond 2^53";
+                    let reason = "the rows have lists of different lengths, or missing values together with integers beyond 2^53";
                     return Err(RowsError::Refused(reason.to_owned()));
                 }
                 let inputs = values.iter().map(|values| values.tensor(0..rows.num_rows())).collect();

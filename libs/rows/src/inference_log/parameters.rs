@@ -119,8 +119,9 @@ impl RowModel for WithParameters {
             answers.push(self.run_alike(part.collect(), alike[0])?);
         }
         // The scorer then tries fewer rows at once.
-        joined(&answers)
-            .ok_or_else(|| RunFailure::Rows("the form of an output depends on parameters".to_owned()))
+        joined(&answers).ok_or_else(|| {
+            RunFailure::Rows("the type or shape of an output depends on parameters".to_owned())
+        })
     }
 }
 

@@ -418,8 +418,9 @@ impl Writer {
                 *count += batch.num_rows() as u64;
                 encoder.write(&batch)?;
                 if file.metadata()?.len() > *bytes_max {
-                    let reason =
-                        format!("the disk has no room for the answer, {count} rows until here; ask for less");
+                    let reason = format!(
+                        "the disk has no space for the result after {count} rows; select fewer rows or columns"
+                    );
                     return Err(RowsError::Refused(reason));
                 }
                 Ok(())

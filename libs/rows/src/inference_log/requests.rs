@@ -537,7 +537,9 @@ impl Gathered {
 
     fn finish(mut self, element: Element, depth: usize, rows: usize) -> Result<ArrayRef, RowsError> {
         let elements = match element {
-            Element::Bytes => texts_or_bytes(&self.raw).ok_or_else(|| "texts are cut off".to_owned()),
+            Element::Bytes => {
+                texts_or_bytes(&self.raw).ok_or_else(|| "a string tensor is truncated".to_owned())
+            }
             _ => elements(&Tensor {
                 name: String::new(),
                 element,

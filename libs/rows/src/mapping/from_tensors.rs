@@ -84,9 +84,10 @@ fn inner_shape(output: &Tensor, rows: usize) -> Result<Vec<usize>, String> {
         Some((first, inner)) if *first == rows => Ok(inner.to_vec()),
         // The answer may lack a batch axis.
         _ if rows == 1 => Ok(lengths),
-        _ => {
-            Err(format!("output '{}' is {:?}, which is no answer to {rows} rows", output.name, output.shape))
-        }
+        _ => Err(format!(
+            "output '{}' has the shape {:?}, which does not fit {rows} rows",
+            output.name, output.shape
+        )),
     }
 }
 
@@ -123,7 +124,9 @@ pub(crate) fn elements(output: &Tensor) -> Result<ArrayRef, String> {
         }
         Element::Fp32 => numbers::<Float32Type>(raw),
         Element::Fp64 => numbers::<Float64Type>(raw),
-        Element::Bytes => Arc::new(texts(raw).ok_or_else(|| format!("output '{}' is cut off", output.name))?),
+        Element::Bytes => {
+            Arc::new(texts(raw).ok_or_else(|| format!("output '{}' is truncated", output.name))?)
+        }
     })
 }
 
@@ -198,6 +201,6 @@ mod tests {
         let column = |shape: &[i64], rows| columns(&[singles("y", shape, &[1.0, 2.0])], rows, &[], &[]);
         assert_eq!(column(&[2, 1], 2).unwrap()[0].0.data_type(), &DataType::Float32);
         assert!(column(&[2], 1).unwrap()[0].0.data_type().is_nested());
-        assert_eq!(column(&[2], 3).unwrap_err(), "output 'y' is [2], which is no answer to 3 rows");
+        assert_eq!(column(&[2], 3).unwrap_err(), "output 'y' has the shape [2], which does not fit 3 rows");
     }
 }

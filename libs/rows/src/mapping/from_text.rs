@@ -70,13 +70,13 @@ pub(super) fn read(texts: &StringArray, element: Element) -> Numbers {
                     .or_else(|| boolean(text).map(u64::from))
                     .or_else(|| whole(text)?.try_into().ok())
             };
-            read!(UInt64Builder, |text: &str| text.parse().ok(), number, "a whole number from 0")
+            read!(UInt64Builder, |text: &str| text.parse().ok(), number, "a non-negative integer")
         }
         _ => {
             let number = |text: &str| {
                 text.parse().ok().or_else(|| boolean(text).map(i64::from)).or_else(|| whole(text))
             };
-            read!(Int64Builder, |text: &str| text.parse().ok(), number, "a whole number")
+            read!(Int64Builder, |text: &str| text.parse().ok(), number, "an integer")
         }
     };
     Numbers { values, wrong: invalid, missing }

@@ -220,11 +220,11 @@ pub fn plan(all: &[FieldRef], inputs: &[ColumnSpec], options: &MapOptions) -> Re
             let first = &inputs[missing[0]].name;
             let missing = missing.iter();
             let missing = listed(missing.map(|place| inputs[*place].name.as_str()));
-            let description = format!("no columns are called like these inputs of the model: {missing}");
+            let description = format!("no column names match these inputs of the model: {missing}");
             return Err(RowsError::quoting(
                 &description,
                 format!(
-                    "{description}. There are {}. --map COLUMN={first} says what feeds an input (`map:` in a job)",
+                    "{description}. There are {}. --map COLUMN={first} selects the column for an input (`map:` in a job)",
                     listed(names.list.iter().copied())
                 ),
             ));
@@ -357,9 +357,9 @@ fn require_order(feed: &InputColumns, columns: &[FieldRef], input: &ColumnSpec) 
         .any(|pair| columns[pair[0] + 1..=pair[1]].iter().any(|column| Traits::new(column).has_open_order));
     if is_open {
         Err(RowsError::quoting(
-            format!("the rows do not tell in which order their columns feed the input '{}'", input.name),
+            format!("cannot determine in which order the columns feed the input '{}'", input.name),
             format!(
-                "the rows do not tell in which order these columns feed the input '{name}': {}. --map {}={name} says it",
+                "cannot determine in which order these columns feed the input '{name}': {}. --map {}={name} sets the order",
                 listed(fed.iter().map(String::as_str)),
                 fed.join(","),
                 name = input.name
@@ -480,16 +480,16 @@ fn rest_for(input: &ColumnSpec, free: &[&FieldRef]) -> Result<InputColumns, Rows
     let such = match others {
         [] => format!("--map COLUMN,COLUMN,…={name} names the columns that feed it"),
         _ if features.len() > NAMES_SHOWN => {
-            format!("--keep names those that are no features, such as --keep {}", others.join(","))
+            format!("--keep names the columns that are not features, such as --keep {}", others.join(","))
         }
         _ => format!(
-            "Name those that are no features, such as --keep {}, or all that are, such as --map {}={name}",
+            "Name the columns that are not features, such as --keep {}, or all that are, such as --map {}={name}",
             others.join(","),
             features.join(",")
         ),
     };
     let description = format!(
-        "no column is called like the input '{name}', which takes {takes} values of {kind} from each row"
+        "no column name matches the input '{name}', which takes {takes} values of {kind} from each row"
     );
     Err(RowsError::quoting(&description, format!("{description}; {there}. {such}")))
 }
@@ -594,10 +594,7 @@ mod tests {
         let inputs = ["T", "t"].map(|name| input(name, Element::Fp32, &[-1, 1]));
         let table = columns(&[("t", DataType::Int64)]);
         let refused = plan(&table, &inputs, &MapOptions::default()).unwrap_err().to_string();
-        assert!(
-            refused.starts_with("no columns are called like these inputs of the model: T. "),
-            "{refused}"
-        );
+        assert!(refused.starts_with("no column names match these inputs of the model: T. "), "{refused}");
     }
 
     #[test]
@@ -652,7 +649,7 @@ mod tests {
         let mut table = columns(&[("id", DataType::Int64), ("a", DataType::Int64), ("plan", DataType::Utf8)]);
         table.push(in_doubt("b", "?"));
         let refused = plan(&table, &matrix, &MapOptions::default()).unwrap_err().to_string();
-        let expected = "there are 2 of numbers: id, a; these may be numbers or not: b ('?'). Name those that are no features, such as --keep id, or all that are, such as --map a,b=X";
+        let expected = "there are 2 of numbers: id, a; these may be numbers or not: b ('?'). Name the columns that are not features, such as --keep id, or all that are, such as --map a,b=X";
         assert!(refused.ends_with(expected), "{refused}");
         let keep = MapOptions { keep: Some(names(&["id"])), ..MapOptions::default() };
         let mapping = plan(&table, &matrix, &keep).unwrap();
@@ -672,10 +669,7 @@ mod tests {
         let two = [input("fee", Element::Fp32, &[-1, 1]), input("age", Element::Fp32, &[-1, 1])];
         let table = columns(&[("fee", DataType::Int64), ("years", DataType::Int64)]);
         let refused = plan(&table, &two, &MapOptions::default()).unwrap_err().to_string();
-        assert!(
-            refused.starts_with("no columns are called like these inputs of the model: age. "),
-            "{refused}"
-        );
+        assert!(refused.starts_with("no column names match these inputs of the model: age. "), "{refused}");
     }
 
     #[test]
@@ -688,7 +682,7 @@ mod tests {
         let refused =
             |traits: Traits| plan(&with(traits), &matrix, &MapOptions::default()).unwrap_err().to_string();
         let open = refused(Traits { has_open_order: true, ..Traits::default() });
-        assert!(open.ends_with("feed the input 'X': a, b. --map a,b=X says it"), "{open}");
+        assert!(open.ends_with("feed the input 'X': a, b. --map a,b=X sets the order"), "{open}");
         let absent = refused(Traits { absent_in: Some("may.csv".into()), ..Traits::default() });
         assert_eq!(absent, "may.csv: it has no column 'b', which feeds the input 'X'");
         let unclear = refused(Traits { unclear_value: Some("12.500".into()), ..Traits::default() });

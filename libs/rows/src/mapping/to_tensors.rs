@@ -172,7 +172,7 @@ fn input_values(
         }
         let needs_all = if spec.optional && !spec.takes_gaps { column.len() } else { 0 };
         for row in (0..needs_all).filter(|row| column.is_null(*row)) {
-            let reason = "the value is missing; the model has a default for it, which holds where the whole column is left out";
+            let reason = "the value is missing; the model has a default for it, which applies only if the entire column is left out";
             invalid.entry(row).or_insert_with(|| (name.clone(), reason.to_owned()));
         }
         columns.push(values);
@@ -202,7 +202,7 @@ impl InputValues<'_> {
             several => vec![several.len()],
         };
         if self.columns.iter().any(|values| values.is_ragged(row)) {
-            return Err("its lists have several lengths".to_owned());
+            return Err("its lists have different lengths".to_owned());
         }
         fit(self.spec, count, &nesting)
     }
@@ -406,8 +406,10 @@ fn written_lists(texts: &StringArray) -> (ArrayRef, Reasons) {
         match table_cells::written_list(text.unwrap_or_default()) {
             Some(numbers) => lists.append_value(numbers.into_iter().map(Some)),
             None => {
-                invalid
-                    .push((row, format!("'{}' is no list of numbers", shortened(text.unwrap_or_default()))));
+                invalid.push((
+                    row,
+                    format!("'{}' is not a list of numbers", shortened(text.unwrap_or_default())),
+                ));
                 lists.append_value([]);
             }
         }
@@ -453,7 +455,7 @@ fn exactly(column: &ArrayRef, spec: &ColumnSpec, missing: &mut usize) -> Result<
         numbers if numbers.is_numeric() => (Arc::clone(column), Vec::new()),
         other => {
             return Err(format!(
-                "it is {other}, and the model wants {}; --query can make numbers of it",
+                "it is {other}, and the model wants {}; --query can convert it to numbers",
                 element.name()
             ));
         }
@@ -480,7 +482,10 @@ fn exactly(column: &ArrayRef, spec: &ColumnSpec, missing: &mut usize) -> Result<
         without_gaps(&values)
     } else {
         for place in (0..column.len()).filter(|place| values.null_count() > 0 && column.is_null(*place)) {
-            note(place, format!("the value is missing, and {} has none for that", element.name()));
+            note(
+                place,
+                format!("the value is missing, and {} cannot represent missing values", element.name()),
+            );
         }
         values
     };

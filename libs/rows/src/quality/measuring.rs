@@ -110,7 +110,7 @@ impl ScoreCollector {
         let is_indexed = self.labels.iter().all(is_index) && (!is_single || scores.scored_class().is_none());
         if !is_named && !is_indexed {
             let gives = if range.are_probabilities() { "probabilities" } else { "scores" };
-            return Err(format!("the model gives {gives}, and does not say of which classes"));
+            return Err(format!("the model gives {gives}, and does not name their classes"));
         }
         if is_single && !range.are_probabilities() && !range.are_logits() {
             return Err(format!(

@@ -77,7 +77,7 @@ async fn a_classifier_is_measured_by_its_labels_and_probabilities() {
     let unnamed = measured(Arc::clone(&words), None, scores.clone(), &[]).await;
     assert_eq!(result(&unnamed, Metric::Auc), (0.25, "high scores have to mean 'stays'".to_owned()));
     let refused = unnamed.measure(Metric::Accuracy).unwrap_err();
-    assert_eq!(refused, "the model gives probabilities, and does not say of which classes");
+    assert_eq!(refused, "the model gives probabilities, and does not name their classes");
     let named = measured(words, None, scores, &["stays", "leaves"]).await;
     assert_eq!((result(&named, Metric::Auc).0, result(&named, Metric::Accuracy).0), (0.75, 0.75));
 }

@@ -46,7 +46,7 @@ fn require_longs(rows: &RecordBatch) -> Result<(), RowsError> {
         let largest = column.as_primitive_opt::<UInt64Type>().and_then(max);
         if largest.is_some_and(|largest| largest > i64::MAX.unsigned_abs()) {
             return Err(RowsError::Refused(format!(
-                "column '{}': a number is too large for Avro; write Parquet, or make text of it with --query",
+                "column '{}': a number is too large for Avro; write Parquet, or cast it to a string with --query",
                 field.name()
             )));
         }

@@ -87,7 +87,7 @@ impl DeltaSink {
                 };
                 if let Some(name) = partition_by.iter().find(|name| !is_there(name)) {
                     return Err(unfit(format!(
-                        "the table is partitioned by '{name}', and the answers have no such column of its type; keep it, or name a partition in the address"
+                        "the table is partitioned by '{name}', and the output has no such column of its type; keep it, or name a partition in the address"
                     )));
                 }
                 let columns = Vec::from_iter(
@@ -267,7 +267,7 @@ pub(super) fn require_free(
         return Ok(());
     }
     let what = if target.partition().is_whole() { "table" } else { "partition" };
-    Err(RowsError::file(&folder.name, format!("the {what} is there already")))
+    Err(RowsError::file(&folder.name, format!("the {what} already exists")))
 }
 
 fn cannot_keep(features: &str) -> String {
@@ -299,7 +299,7 @@ fn places_of(path: &str, table: &Schema, rows: &Schema) -> Result<Vec<usize>, Ro
         let name = column.name();
         let place = rows
             .index_of(name)
-            .map_err(|_| format!("the table has a column '{name}', and the answers have none"))?;
+            .map_err(|_| format!("the table has a column '{name}', and the output does not"))?;
         let values = rows.field(place).data_type();
         let kept = column.data_type();
         if fits(values, kept) {
@@ -532,7 +532,7 @@ pub(crate) mod tests {
                 schema(&[("id", DataType::Float64), score.clone()]),
                 "column 'id' is Float64, and Int64 in the table; change its type, or write elsewhere",
             ),
-            (schema(std::slice::from_ref(&score)), "the table has a column 'id', and the answers have none"),
+            (schema(std::slice::from_ref(&score)), "the table has a column 'id', and the output does not"),
             (
                 schema(&[("id", DataType::Int64), score, ("plan", DataType::Utf8)]),
                 "the table has no column 'plan'; leave it out with --keep, or write elsewhere",

@@ -105,7 +105,7 @@ pub(super) async fn commit(
         delta::require_free(folder, table.as_ref(), target)?;
         if table.as_ref().is_some_and(|table| !written.fit(table, target)) {
             let reason =
-                "the table has got other columns or partitions since the rows were written; start a new run";
+                "the table's columns or partitions have changed since the rows were written; start a new run";
             return Err(RowsError::file(&folder.name, reason));
         }
         match try_to_commit(folder, table.as_ref(), target, written, run).await {

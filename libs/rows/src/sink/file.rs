@@ -33,7 +33,7 @@ impl FileSink {
     ) -> Result<Self, RowsError> {
         let invalid = |reason: &dyn ToString| RowsError::file(address, reason.to_string());
         if existing == Some(IfExists::Append) {
-            return Err(invalid(&"rows are appended to folders and Delta tables, not to a file"));
+            return Err(invalid(&"rows can be appended only to folders and Delta tables, not to a file"));
         }
         let path = Path::new(address);
         let name = name_of(address);
@@ -82,7 +82,7 @@ async fn require_free(address: &str, folder: Option<&Folder>) -> Result<(), Rows
         Some(folder) => folder.has(name_of(address)).await?,
         None => Path::new(address).exists(),
     };
-    if is_there { Err(RowsError::file(address, "it is there already")) } else { Ok(()) }
+    if is_there { Err(RowsError::file(address, "the file already exists")) } else { Ok(()) }
 }
 
 fn name_of(address: &str) -> &str {

@@ -43,7 +43,7 @@ impl SinkTarget {
             None => Ok(()),
             Some(file) => Err(RowsError::file(
                 to,
-                format!("the answers would take the place of {file}, which is read; write them elsewhere"),
+                format!("the output would overwrite the input file {file}; write it elsewhere"),
             )),
         }
     }

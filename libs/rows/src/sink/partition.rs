@@ -119,7 +119,7 @@ fn differs(values: &ArrayRef, of_destination: &DataType, wanted: Option<&str>) -
 }
 
 pub(super) fn unfit_value(column: &str, data_type: &DataType) -> String {
-    format!("the address gives the partition column '{column}' a value that is no {data_type}")
+    format!("the address gives the partition column '{column}' a value that is not a valid {data_type}")
 }
 
 pub(super) fn other_values_warning(column: &str) -> String {

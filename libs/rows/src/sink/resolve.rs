@@ -54,7 +54,7 @@ impl SinkTarget {
         let refused = |reason: String| Err(RowsError::file(name, reason));
         if kind != TableKind::Delta {
             return refused(format!(
-                "it lies in the {kind:?} table {root}, which cannot be written to; write to another folder, and load its files with the tool that made the table"
+                "it is inside the {kind:?} table {root}, which cannot be written to; write to another folder, and load its files with the tool that made the table"
             ));
         }
         let is_of_table = is_folder && self.format.is_none_or(|format| format == SinkFormat::Delta);
@@ -65,7 +65,7 @@ impl SinkTarget {
             }
             _ => {
                 return refused(format!(
-                    "it lies in the Delta table {root}, where other files would not belong; name the table, or one of its partitions as in dt=2026-12-26/, without another format"
+                    "it is inside the Delta table {root}, where other files would not belong; name the table, or one of its partitions as in dt=2026-12-26/, without another format"
                 ));
             }
         }
@@ -99,7 +99,7 @@ impl SinkTarget {
             && let Some(below) = folder.partition_folders().await?.first()
         {
             let reason = format!(
-                "it has partitions such as {below}/, and files beside them would belong to none; name one in the address"
+                "it has partitions such as {below}/, and files next to them would belong to none; name one in the address"
             );
             return Err(RowsError::file(name, reason));
         }

@@ -86,7 +86,10 @@ impl SinkTarget {
         if let Some(table) = database::DatabaseAddress::parse(to) {
             let table = table?;
             if !table.is_table() {
-                return Err(RowsError::file(to, "answers go to a table, as in db://NAME/TABLE"));
+                return Err(RowsError::file(
+                    to,
+                    "the output address must name a table, as in db://NAME/TABLE",
+                ));
             }
             let placement =
                 ResolvedTarget { partition: table.partition().clone(), ..ResolvedTarget::default() };
@@ -96,7 +99,7 @@ impl SinkTarget {
         if to.contains("://") && !is_in_bucket(to) {
             return Err(RowsError::file(
                 to,
-                "answers go to files of this machine, or to s3://, gs:// or az://",
+                "the output must be a local path, or an address in s3://, gs:// or az://",
             ));
         }
         let destination = match to {
@@ -198,7 +201,7 @@ impl SinkTarget {
             Destination::Stdout => Err(RowsError::file("-", "several nodes write to a folder")),
             Destination::Table(table) => Err(RowsError::file(table, "there are no files in a database")),
             Destination::File(name) => {
-                Err(RowsError::file(name, "several nodes write to a folder; its name ends with /"))
+                Err(RowsError::file(name, "several nodes write to a folder, so the address must end with /"))
             }
         }
     }
@@ -214,7 +217,7 @@ fn format_of(path: &Path) -> Result<SinkFormat, RowsError> {
         Some("avro") => Ok(SinkFormat::Avro),
         _ => Err(RowsError::file(
             path.display(),
-            "its ending does not say which format it shall have: .parquet, .csv, .ndjson or .avro, or --format; a folder ends with /",
+            "cannot determine the format from the file extension; use .parquet, .csv, .ndjson or .avro, or --format; a folder ends with /",
         )),
     }
 }

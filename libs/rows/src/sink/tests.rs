@@ -127,5 +127,5 @@ fn a_target_says_what_it_is() {
     assert_eq!(target("a.avro").unwrap().format, Some(SinkFormat::Avro));
     assert_eq!(target("scores/").unwrap().destination, Destination::Folder("scores/".into()));
     assert!(target("scores").unwrap_err().to_string().contains("a folder ends with /"));
-    assert!(target("ftp://lake/scores/").unwrap_err().to_string().contains("files of this machine"));
+    assert!(target("ftp://lake/scores/").unwrap_err().to_string().contains("must be a local path"));
 }

@@ -423,7 +423,7 @@ mod tests {
         std::fs::write(folder.path().join("a.csv"), "id,x\n1,2\n").unwrap();
         let changed = plan.require_unchanged(0).await.unwrap_err().to_string();
         assert!(
-            changed.ends_with("a.csv: it has changed since the run looked at it; run it again"),
+            changed.ends_with("a.csv: the file has changed since the run was planned; start a new run"),
             "{changed}"
         );
         plan.require_unchanged(1).await.unwrap();

@@ -64,7 +64,7 @@ pub(super) async fn list(address: &str, wanted: &BTreeSet<Vec<String>>) -> Resul
     let snapshot = table.snapshot().map_err(|error| invalid(error.to_string()))?;
     let mapping = snapshot.metadata().configuration().get("delta.columnMapping.mode");
     if mapping.is_some_and(|mode| mode == "id" || mode == "name") {
-        let reason = "its files call the columns by other names (column mapping), which is not read; copy it into a table without that first, with CREATE TABLE … AS SELECT";
+        let reason = "its files call the columns by other names (column mapping), which is not supported; copy it into a table without that first, with CREATE TABLE … AS SELECT";
         return Err(RowsError::file(address, reason));
     }
     let schema = snapshot.snapshot().arrow_schema();
@@ -73,7 +73,7 @@ pub(super) async fn list(address: &str, wanted: &BTreeSet<Vec<String>>) -> Resul
     let above = files::partitions(&Path::new(address).join("file"));
     let file = |file: LogicalFileView| {
         if file.deletion_vector_descriptor().is_some() {
-            let reason = "rows were deleted from its files without writing them anew (deletion vectors), which is not read; run OPTIMIZE or REORG … APPLY (PURGE) on it first";
+            let reason = "rows were deleted from its files without rewriting them (deletion vectors), which is not supported; run OPTIMIZE or REORG … APPLY (PURGE) on it first";
             return Err(RowsError::file(address, reason));
         }
         let name = format!("{}/{}", address.trim_end_matches('/'), file.path());

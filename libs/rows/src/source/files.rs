@@ -229,7 +229,10 @@ fn paths(address: &str) -> Result<Vec<PathBuf>, RowsError> {
     let path = match address.split_once("://") {
         Some(("file", path)) => path,
         Some(_) => {
-            return Err(RowsError::file(address, "files are on this machine, or in s3://, gs:// or az://"));
+            return Err(RowsError::file(
+                address,
+                "files must be on this machine, or in s3://, gs:// or az://",
+            ));
         }
         None => address,
     };
@@ -272,9 +275,7 @@ fn walk(
         return Ok(());
     }
     if folders_max == 0 {
-        return Err(std::io::Error::other(format!(
-            "there are more than {FOLDERS_MAX} folders in one another"
-        )));
+        return Err(std::io::Error::other(format!("folders are nested more than {FOLDERS_MAX} levels deep")));
     }
     let mut entries =
         fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect::<std::io::Result<Vec<_>>>()?;
@@ -375,7 +376,7 @@ mod tests {
         assert_eq!(refused("/nowhere/a.csv").await, "/nowhere/a.csv: No such file or directory (os error 2)");
         assert_eq!(
             refused("ftp://lake/a.csv").await,
-            "ftp://lake/a.csv: files are on this machine, or in s3://, gs:// or az://"
+            "ftp://lake/a.csv: files must be on this machine, or in s3://, gs:// or az://"
         );
     }
 }

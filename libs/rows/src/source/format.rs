@@ -87,13 +87,15 @@ pub(super) fn recognise_source(source: ByteSource, form: &CsvForm) -> Result<Rec
     // Text tables contain tabs and line ends, but hardly any other control characters.
     let controls = begin.iter().filter(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace()).count();
     if controls * 100 > begin.len() {
-        return Err("it is no text, nor Parquet; write the table as Parquet".to_owned());
+        return Err("the file is neither text nor Parquet; write the table as Parquet".to_owned());
     }
     let first = text.sample.trim_ascii_start().first().copied();
     let format = match first {
         None => return Err("it is empty".to_owned()),
         Some(b'{') => InputFormat::Ndjson,
-        Some(b'[') => return Err("it is a JSON list, but not one of objects, which rows are".to_owned()),
+        Some(b'[') => {
+            return Err("the file is a JSON list, but not of objects; write each row as an object".to_owned());
+        }
         Some(b'/' | b'#' | b'`') if is_json_below_comments(begin) => {
             return Err(
                 "it has JSON below a comment or a code fence; remove the lines that are not JSON".to_owned()
@@ -130,8 +132,8 @@ mod tests {
         assert_eq!(told(b"Obj\x01...."), Ok(InputFormat::Avro));
         assert!(told(b"PK\x03\x04....").is_err());
         assert_eq!(told(b"[{\"a\": 1}]"), Ok(InputFormat::Ndjson));
-        assert!(told(b"[1, 2]").is_err_and(|reason| reason.contains("not one of objects")));
-        assert!(told(b"\x80\x05\x95\x9a\x04\0\0").is_err_and(|reason| reason.contains("no text")));
+        assert!(told(b"[1, 2]").is_err_and(|reason| reason.contains("not of objects")));
+        assert!(told(b"\x80\x05\x95\x9a\x04\0\0").is_err_and(|reason| reason.contains("neither text")));
         assert!(told(b"// rows\n{\"a\": 1}").is_err_and(|reason| reason.contains("JSON below a comment")));
         assert_eq!(told(b" \n"), Err("it is empty".to_owned()));
     }

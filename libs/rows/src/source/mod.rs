@@ -172,7 +172,7 @@ impl Source {
         if selection.from.len() > 1 {
             return Err(RowsError::file(
                 address,
-                "rows are read from one database, and from no files beside it",
+                "a database must be the only source of a run; remove the other sources",
             ));
         }
         let kept = NamedTempFile::new()?;

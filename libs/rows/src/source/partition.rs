@@ -29,7 +29,7 @@ pub(super) fn without_partly_stored(
             return true;
         }
         notes.push(format!(
-            "'{}' is taken from the names of the folders, because {file} lacks it",
+            "'{}' is taken from the names of the folders, because {file} does not have it",
             field.name()
         ));
         false
@@ -52,7 +52,7 @@ pub(super) fn columns(files: &[InputFile], known: &[&str]) -> Result<Vec<Partiti
     let expected = names(first);
     if let Some(other) = files.iter().find(|file| names(file) != expected) {
         let reason =
-            format!("it lies in folders of {:?}, and {} in such of {expected:?}", names(other), first.name);
+            format!("the file is partitioned by {:?}, and {} by {expected:?}", names(other), first.name);
         return Err(RowsError::file(&other.name, reason));
     }
     let kind = |name: &str| {

@@ -31,8 +31,7 @@ pub(super) async fn open(from: &[String], form: &CsvForm) -> Result<Option<(Stri
         [only] if is_pipe(&only) => (only.clone(), Some(FileHandle::local(PathBuf::from(only))?)),
         several => match several.iter().find(is_pipe) {
             Some(pipe) => {
-                let reason =
-                    "it is a pipe, which cannot be read beside others; save its rows to a file first";
+                let reason = "it is a pipe, which cannot be read together with other sources; save its rows to a file first";
                 return Err(RowsError::file(pipe, reason));
             }
             None => return Ok(None),

@@ -233,8 +233,9 @@ impl<'a> Exchange<'a> {
         let mut before_commit = Vec::new();
         let mut answers = answer(scorer, &asked, &mut before_commit)?.into_iter();
         let answers = messages.iter().map(|message| {
-            let next =
-                || answers.next().unwrap_or_else(|| Outgoing::Refused("it was not answered".to_owned()));
+            let next = || {
+                answers.next().unwrap_or_else(|| Outgoing::Refused("the message was not scored".to_owned()))
+            };
             let answer = needs_answer(message).then(next);
             if self.sent(message) == Some(SendResult::Alone) { Some(Outgoing::TooLarge) } else { answer }
         });

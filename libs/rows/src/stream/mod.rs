@@ -191,7 +191,7 @@ pub fn run(
 ) -> Result<(), RowsError> {
     let (brokers, from) = topic(&stream.from)?;
     if stream.is_exactly_once && topic(&stream.to)?.0 != brokers {
-        let reason = "answers come exactly once only if both topics have the same brokers";
+        let reason = "exactly-once delivery requires both topics to have the same brokers";
         return Err(RowsError::file(&stream.to, reason));
     }
     let registry = RegistrySettings::new(&stream.properties)?.zip(parts);

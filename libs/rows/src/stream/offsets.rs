@@ -38,7 +38,7 @@ pub(super) fn positions(
     let wait = |error: KafkaError| {
         match error.rdkafka_error_code() {
         Some(RDKafkaErrorCode::OperationTimedOut | RDKafkaErrorCode::UnstableOffsetCommit) => {
-            "the group's offsets cannot be read yet: an earlier transaction is still open, or the broker does not answer"
+            "the group's offsets cannot be read yet: an earlier transaction is still open, or the broker does not respond"
                 .to_owned()
         }
         _ => format!("the group's offsets cannot be read: {}", describe_error(&error)),

@@ -28,7 +28,7 @@ pub(super) fn answer(
     match (answered, messages) {
         (Ok(answers), _) => answers.inspect(|_| before_commit.push(scorer.before_commit())),
         (Err(panic), [message]) => {
-            let reason = format!("it cannot be answered: {}; {}", said(&*panic), place_of(message));
+            let reason = format!("the message cannot be scored: {}; {}", said(&*panic), place_of(message));
             Ok(vec![Outgoing::Refused(reason)])
         }
         (Err(_), _) => {
@@ -74,7 +74,8 @@ mod tests {
             Outgoing::Refused(reason) => reason,
             Outgoing::Deletion | Outgoing::TooLarge | Outgoing::Outputs(_) => String::new(),
         });
-        let refused = "it cannot be answered: a bad one; the message is at payments, partition 2, offset 2";
+        let refused =
+            "the message cannot be scored: a bad one; the message is at payments, partition 2, offset 2";
         assert_eq!(said.collect::<Vec<_>>(), ["0", "1", refused, "3", "4"]);
     }
 }

@@ -39,7 +39,7 @@ pub fn parse_properties(text: &str) -> Result<BTreeMap<String, String>, RowsErro
 /// Tries the property on librdkafka. Its own error is discarded, because it contains the value.
 fn check_client_property(name: &str, value: &str) -> Result<(), String> {
     if value.contains("AWS_MSK_IAM") || value.contains("software.amazon.msk") {
-        return Err("asks for Amazon MSK's IAM, which is not supported; use SCRAM or client certificates, which need a provisioned cluster and not MSK Serverless".to_owned());
+        return Err("selects Amazon MSK's IAM, which is not supported; use SCRAM or client certificates, which need a provisioned cluster and not MSK Serverless".to_owned());
     }
     if name == "sasl.jaas.config" {
         return Err("is for Java clients; set sasl.username and sasl.password instead".to_owned());

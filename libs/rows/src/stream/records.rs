@@ -48,7 +48,7 @@ pub(super) fn letter<'a>(
         ),
         Some(Outgoing::TooLarge) => {
             let reason = format!(
-                "the brokers refuse the answer: it is larger than the topic allows, has a time that is too far off, or no key where one has to be; {}",
+                "the brokers refuse the prediction: it is larger than the topic allows, has a time that is too far off, or has no key although the topic requires one; {}",
                 place_of(message)
             );
             OutputRecord {

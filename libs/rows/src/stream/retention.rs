@@ -46,7 +46,7 @@ impl Retention {
 
 fn warning(topic: &str, kept_ms: i64, age_ms: i64) -> String {
     format!(
-        "answers to old messages are deleted soon after they are written: they have the time of their message, which is up to {} ago, and the topic {topic} keeps {}. Raise its retention.ms, or set its message.timestamp.type to LogAppendTime",
+        "predictions for old messages are deleted soon after they are written: they have the time of their message, which is up to {} ago, and the topic {topic} keeps {}. Raise its retention.ms, or set its message.timestamp.type to LogAppendTime",
         span(age_ms),
         span(kept_ms)
     )

@@ -111,7 +111,7 @@ impl TokenProvider {
         if !status.is_success() {
             let secrets = [secret.to_owned(), STANDARD.encode(format!("{id}:{secret}"))];
             let said: String = redacted(&text, &secrets).chars().take(REFUSAL_CHARACTERS_MAX).collect();
-            return Err(format!("it answered with {status}: {said}").into());
+            return Err(format!("it responded with {status}: {said}").into());
         }
         // The parser's error may quote the token.
         let answer: TokenResponse = serde_json::from_str(&text).map_err(|_| "its response is not a token")?;

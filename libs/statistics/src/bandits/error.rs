@@ -17,7 +17,7 @@ pub enum BanditError {
         expected: &'static str,
     },
     /// The floors of all arms sum to more than 1.
-    #[error("a floor of {floor} for each of {arms} arms is more than the whole: lower it to {fits} or less")]
+    #[error("a floor of {floor} for each of {arms} arms adds up to more than 1: lower it to {fits} or less")]
     FloorTooHigh {
         floor: f64,
         /// Number of arms that take part.
@@ -27,7 +27,7 @@ pub enum BanditError {
     },
     /// The ceilings of all arms sum to less than 1.
     #[error(
-        "a ceiling of {ceiling} for each of {arms} arms is less than the whole: raise it to {fits} or more"
+        "a ceiling of {ceiling} for each of {arms} arms adds up to less than 1: raise it to {fits} or more"
     )]
     CeilingTooLow {
         ceiling: f64,
@@ -47,7 +47,7 @@ pub enum BanditError {
         limit: usize,
     },
     /// The rewards are impossible for successes and failures.
-    #[error("the rewards of {arm} sum to {sum} over {count}: success or failure lies in 0 to 1")]
+    #[error("the rewards of {arm} sum to {sum} over {count}: each reward must be between 0 and 1")]
     NotSuccesses {
         arm: ArmId,
         /// Sum of the rewards, which may be discounted.

@@ -118,7 +118,7 @@ mod tests {
         let refused = model.belief(ArmId(7), &rewards(&[1.0, 3.0])).unwrap_err();
         assert_eq!(
             refused.to_string(),
-            "the rewards of arm 7 sum to 4 over 2: success or failure lies in 0 to 1"
+            "the rewards of arm 7 sum to 4 over 2: each reward must be between 0 and 1"
         );
     }
 }

@@ -87,7 +87,7 @@ mod tests {
         assert!(Fixed::from_f64(16_777_216.0).is_ok());
         assert_eq!(
             Fixed::from_f64(2e7).unwrap_err().to_string(),
-            "an observation is 20000000, but must lie in -16777216 to 16777216"
+            "an observation is 20000000, but must be in the range -16777216 to 16777216"
         );
     }
 }

@@ -57,7 +57,7 @@ fn data_may_be_flat_or_nested_as_the_shape_says() {
     let expected = raw("UINT8", &[2, 3], "[1,2,3,4,5,6]").unwrap();
     assert_eq!(raw("UINT8", &[2, 3], "[[1,2,3],[4,5,6]]").unwrap(), expected);
     let transposed = raw("UINT8", &[2, 3], "[[1,2],[3,4],[5,6]]").unwrap_err();
-    assert_eq!(transposed, "data is nested as [3, 2], shape says [2, 3]");
+    assert_eq!(transposed, "data is nested as [3, 2], but shape is [2, 3]");
     assert!(raw("UINT8", &[3], "[[1,2],[3]]").unwrap_err().contains("unevenly"));
     assert!(raw("UINT8", &[3], "[1,[2,3]]").unwrap_err().contains("unevenly"));
     assert!(raw("UINT8", &[3], "[[1,2],3]").unwrap_err().contains("unevenly"));
@@ -108,7 +108,7 @@ fn what_is_no_number_has_a_name_in_floats_and_is_a_text_in_bytes() {
         ("FP32", r#"["one",2]"#, "datatype is FP32, data has values of several kinds"),
         ("FP32", r#"[2,"one"]"#, "datatype is FP32, data has values of several kinds"),
         ("INT8", r#"[2,"NaN"]"#, "data has a null"),
-        ("INT8", r#"[2,"Infinity"]"#, "a value is no whole number, INT8 needs one"),
+        ("INT8", r#"[2,"Infinity"]"#, "a value is not an integer, which INT8 requires"),
         ("FP32", r#"[{}]"#, "invalid type: map, expected a number, a boolean, a string, or a list of such"),
     ] {
         let refused = raw(datatype, &[2], json).unwrap_err();
@@ -122,11 +122,16 @@ fn what_does_not_fit_is_named() {
         ("FP32", &[1, 16][..], "[1,2,3]", "shape [1, 16] has 16 elements, data has 3"),
         ("FP32", &[-1], "[1]", "shape [-1] must have lengths of 0 or more"),
         ("UINT8", &[1], "[256]", "a number is out of the range of UINT8"),
-        ("INT32", &[1], "[1.5]", "a value is no whole number, INT32 needs one"),
+        ("INT32", &[1], "[1.5]", "a value is not an integer, which INT32 requires"),
         ("FP32", &[1], "[1e39]", "a number is out of the range of FP32"),
         ("FP32", &[1], r#"["one"]"#, "datatype is FP32, data has strings"),
         ("BYTES", &[1], "[1.5]", "datatype is BYTES, data has numbers"),
-        ("FP16", &[1], "[1]", "FP16 has no JSON form; send it as binary tensor data (binary_data_size)"),
+        (
+            "FP16",
+            &[1],
+            "[1]",
+            "FP16 cannot be represented in JSON; send it as binary tensor data (binary_data_size)",
+        ),
         ("FP8", &[1], "[1]", "datatype 'FP8' is not known"),
     ];
     for (datatype, shape, json, expected) in cases {

@@ -7,7 +7,7 @@ use super::{Booster, CategoryValues, FEATURES_MAX, check_features, invalid, unsu
 use crate::ensemble::NEAR_ZERO;
 use crate::{Branch, Categories, Ensemble, Link, Score, Split, SplitTest, TreeError, Weight};
 
-const CUT_OFF: &str = "the file is cut off";
+const CUT_OFF: &str = "the file is truncated";
 const PANDAS_LINE: &str = "pandas_categorical:";
 const VERSIONS: [&str; 3] = ["v2", "v3", "v4"];
 /// Most words in the category sets of all splits together.

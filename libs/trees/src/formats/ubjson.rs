@@ -18,7 +18,7 @@ struct Reader<'de> {
 }
 
 fn cut_off() -> Error {
-    Error::custom("the file is cut off")
+    Error::custom("the file is truncated")
 }
 
 impl<'de> Reader<'de> {

@@ -285,7 +285,7 @@ fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TreeError> {
     }
     let parsed = serde_json::from_slice(bytes).or_else(|_| serde_json::from_slice(&without_nan(bytes)));
     parsed.map_err(|error| match error.classify() {
-        Category::Eof => invalid("the file is cut off"),
+        Category::Eof => invalid("the file is truncated"),
         _ => invalid(error.to_string()),
     })
 }
@@ -405,7 +405,7 @@ impl Encoding {
             return Err(unsupported("its categories are not all ASCII, and XGBoost before 3.4 saved it"));
         }
         if !offsets.is_sorted() || offsets.last().is_some_and(|end| *end > bytes.len()) {
-            return Err(invalid("a category lies outside its list"));
+            return Err(invalid("a category is outside its list"));
         }
         let strings = offsets.windows(2).map(|ends| String::from_utf8(bytes[ends[0]..ends[1]].to_vec()));
         let strings = strings.collect::<Result<_, _>>();

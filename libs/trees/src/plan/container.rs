@@ -25,7 +25,7 @@ impl Container {
     /// # Errors
     /// The file is damaged, or has another format.
     pub fn split<'a>(&self, file: &'a [u8]) -> Result<(u32, &'a [u8], &'a [u8]), TreeError> {
-        let cut_off = || invalid("it is cut off");
+        let cut_off = || invalid("it is truncated");
         let (contents, checksum) = file.split_last_chunk::<32>().ok_or_else(cut_off)?;
         let rest = contents.strip_prefix(self.magic).ok_or_else(cut_off)?;
         if Sha256::digest(contents)[..] != checksum[..] {

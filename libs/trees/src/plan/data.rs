@@ -66,7 +66,7 @@ impl<'a> Data<'a> {
 
     pub(super) fn bytes(&self, Section(offset, length): Section) -> Result<&'a [u8], TreeError> {
         let bytes = self.bytes.get(offset..).and_then(|rest| rest.get(..length));
-        let bytes = bytes.ok_or_else(|| invalid("an array lies outside of it"))?;
+        let bytes = bytes.ok_or_else(|| invalid("an array is out of bounds"))?;
         self.unread.set(self.unread.get().checked_sub(length).ok_or_else(|| invalid("its arrays overlap"))?);
         Ok(bytes)
     }
@@ -77,7 +77,7 @@ impl<'a> Data<'a> {
         read: fn([u8; N]) -> T,
     ) -> Result<Vec<T>, TreeError> {
         let (elements, rest) = self.bytes(section)?.as_chunks();
-        require(rest.is_empty(), "an array is cut off")?;
+        require(rest.is_empty(), "an array is truncated")?;
         Ok(elements.iter().copied().map(read).collect())
     }
 
@@ -96,6 +96,6 @@ impl<'a> Data<'a> {
         // A text takes as much memory as several numbers.
         self.reserve(4 * ends.len())?;
         let text = |end: u32| bytes.get(std::mem::replace(&mut start, end as usize)..end as usize);
-        ends.into_iter().map(text).collect::<Option<_>>().ok_or_else(|| invalid("a text lies outside of it"))
+        ends.into_iter().map(text).collect::<Option<_>>().ok_or_else(|| invalid("a string is out of bounds"))
     }
 }

@@ -175,7 +175,7 @@ impl PlanFile {
             further_scores,
             own_code,
         } = serde_json::from_slice(header)
-            .map_err(|error| invalid(format!("its header is damaged: {error}")))?;
+            .map_err(|error| invalid(format!("its header is corrupt: {error}")))?;
         at_most(columns, COLUMNS_MAX, "input columns")?;
         at_most(lookups.len(), BLOCKS_MAX, "features")?;
         at_most(vectorizers.len(), VECTORIZERS_MAX, "vectorizers")?;

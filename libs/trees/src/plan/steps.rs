@@ -92,7 +92,10 @@ pub(super) fn complete(
             let Calibrator::Isotonic { x, y } = calibrator else { continue };
             x.values = data.floats(x.section)?;
             y.values = data.floats(y.section)?;
-            require(x.values.len() == y.values.len() && !x.values.is_empty(), "a calibrator lacks points")?;
+            require(
+                x.values.len() == y.values.len() && !x.values.is_empty(),
+                "a calibrator is missing points",
+            )?;
         }
         width = step.width_after(width).ok_or_else(|| invalid("a step does not fit its scores"))?;
     }

@@ -74,7 +74,7 @@ fn a_file_that_ends_within_its_trees_is_refused_as_cut_off() {
     for (read, file) in files() {
         let end = if file.starts_with(b"tree") { LIGHTGBM.find("end of trees").unwrap() } else { file.len() };
         for length in 2..end {
-            assert_eq!(refusal(read(&file[..length])), "the file is cut off", "{length}");
+            assert_eq!(refusal(read(&file[..length])), "the file is truncated", "{length}");
         }
     }
 }
@@ -118,14 +118,14 @@ fn a_lightgbm_file_that_ends_after_its_trees_is_known_to_be_cut_off() {
     {
         let read = read_lightgbm(&LIGHTGBM.as_bytes()[..length]);
         let read = read.and_then(|booster| booster.objection.clone().map_or(Ok(booster), Err));
-        assert_eq!(refusal(read), "the file is cut off", "{length}");
+        assert_eq!(refusal(read), "the file is truncated", "{length}");
     }
 }
 
 #[test]
 fn a_small_ubjson_file_cannot_stand_for_a_huge_or_deep_one() {
     for (value, expected) in [
-        (b"[$d#L\x7f\xff\xff\xff\xff\xff\xff\xff".to_vec(), "cut off"),
+        (b"[$d#L\x7f\xff\xff\xff\xff\xff\xff\xff".to_vec(), "truncated"),
         (b"[$Z#i\x01 ".to_vec(), "not nested"),
         (vec![b'['; 100_000], "not nested"),
     ] {

@@ -73,7 +73,10 @@ impl FetchedLog {
             for batch in rows.read(&["is_chosen", "time", "decision"].map(LogField::column), None).await? {
                 let batch = batch?;
                 let [is_chosen, times, ids] = &batch.fields.concat()[..] else {
-                    return Err(RowsError::file(file.display(), "it lacks columns of the inference log"));
+                    return Err(RowsError::file(
+                        file.display(),
+                        "the result is missing columns of the inference log",
+                    ));
                 };
                 let is_chosen = cast(is_chosen, &DataType::Boolean)?;
                 let times = cast(times, &DataType::Int64)?;

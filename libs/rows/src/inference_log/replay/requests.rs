@@ -117,8 +117,9 @@ fn rows_of(mut runs: Vec<Run>, room: usize) -> Result<Vec<(u32, u32)>, LeftOut> 
 /// Calls `take` with the place in the batch, the prediction id, the number in its request and the time of each row.
 fn for_each_row(batch: &LogBatch, mut take: impl FnMut(usize, &str, u32, i64)) -> Result<(), RowsError> {
     let column = |place: usize, data_type: &DataType| -> Result<ArrayRef, RowsError> {
-        let missing =
-            || RowsError::storage("a file of the inference log", "it lacks `decision`, `row` or `time`");
+        let missing = || {
+            RowsError::storage("a file of the inference log", "it has no column `decision`, `row` or `time`")
+        };
         Ok(cast(batch.fields[place].first().ok_or_else(missing)?, data_type)?)
     };
     let decisions = column(0, &DataType::Utf8)?;

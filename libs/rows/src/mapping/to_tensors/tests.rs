@@ -106,7 +106,7 @@ fn what_would_lose_something_is_named_with_its_row() {
         reasons(fractions, &spec(Element::Int64, &[-1, 1])),
         [
             (1, "2.5 does not fit INT64 without loss".to_owned()),
-            (2, "the value is missing, and INT64 has none for that".to_owned())
+            (2, "the value is missing, and INT64 cannot represent missing values".to_owned())
         ]
     );
     let large: ArrayRef = Arc::new(Int64Array::from(vec![1 << 24, (1 << 24) + 1, 300]));
@@ -116,7 +116,7 @@ fn what_would_lose_something_is_named_with_its_row() {
     let texts: ArrayRef = Arc::new(StringArray::from(vec!["1.5", "much", "NA"]));
     assert_eq!(reasons(texts, &spec(Element::Fp32, &[-1, 1])), [(1, "'much' is not a number".to_owned())]);
     let cut: ArrayRef = Arc::new(StringArray::from(vec!["[0.5, 0.25]", "[0.5, 0.2"]));
-    let reason = "'[0.5, 0.2' is no list of numbers".to_owned();
+    let reason = "'[0.5, 0.2' is not a list of numbers".to_owned();
     assert_eq!(reasons(cut, &spec(Element::Fp32, &[-1, 2])), [(1, reason)]);
     let lists = ListArray::from_iter_primitive::<Float64Type, _, _>([Some(vec![Some(1.0)]), None]);
     let reason = "it has 1 values, and the input 'X' takes [2] from each row".to_owned();
@@ -129,7 +129,11 @@ fn what_would_lose_something_is_named_with_its_row() {
 #[test]
 fn a_column_of_another_kind_is_refused_as_a_whole() {
     for (column, element, way_out) in [
-        (Arc::new(Date32Array::from(vec![1])) as ArrayRef, Element::Fp32, "--query can make numbers of it"),
+        (
+            Arc::new(Date32Array::from(vec![1])) as ArrayRef,
+            Element::Fp32,
+            "--query can convert it to numbers",
+        ),
         (Arc::new(Float32Array::from(vec![1.0])), Element::Bytes, "CAST(… AS VARCHAR)"),
     ] {
         let refused =

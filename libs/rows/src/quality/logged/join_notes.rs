@@ -45,7 +45,7 @@ pub(super) fn build(
     }
     if joined.ambiguous > 0 && query.labels.as_ref().is_some_and(|table| table.pick.is_none()) {
         notes.push(format!(
-            "{} predictions are followed by several different labels, and the newest counts. Set `labels.pick` to first or newest, or add the field that tells them apart to `labels.by`.",
+            "{} predictions are followed by several different labels, and the newest counts. Set `labels.pick` to first or newest, or add the field that distinguishes them to `labels.by`.",
             joined.ambiguous
         ));
     }

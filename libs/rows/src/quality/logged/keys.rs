@@ -129,7 +129,7 @@ pub(super) fn for_each_key(
                 let Some(number) = number.filter(|number| !number.is_nan()) else { continue };
                 if number.abs() > (1_u64 << digits) as f64 {
                     return Err(RowsError::Refused(format!(
-                        "a key has the type {}, which cannot hold such large whole numbers exactly; use integers or strings",
+                        "a key has the type {}, which cannot hold such large integers exactly; use integers or strings",
                         keys.data_type()
                     )));
                 }

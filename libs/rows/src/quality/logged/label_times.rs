@@ -93,7 +93,7 @@ impl TimeReader {
     pub(super) fn likely_fault(&self) -> Option<&'static str> {
         if self.has_midnights && !self.has_other_times {
             return Some(
-                "All their times are midnight, so they are probably dates without a time; `labels.query` can cast them to DATE, which stands for the whole day.",
+                "All their times are midnight, so they are probably dates without a time; `labels.query` can cast them to DATE, which covers the whole day.",
             );
         }
         (self.has_times_without_zone && self.zone.is_none())

@@ -92,7 +92,7 @@ pub(super) async fn report(
     let unusable = report.unusable_rows;
     report.notes.push(format!("Each row is a request, and the metrics count its first {} items.", ranking.k));
     report.notes.extend((unusable > 0).then(|| {
-        format!("{unusable} requests are left out, because a label is neither a flag nor a number from 0 on.")
+        format!("{unusable} requests are left out, because a label is neither a boolean nor a non-negative number.")
     }));
     let partial = requests
         .iter()

@@ -61,7 +61,7 @@ pub(super) fn disputed(columns: &[&String], are_named: bool) -> Option<Reason> {
 pub(super) fn left_out(columns: &[&String]) -> Option<Reason> {
     warning(columns, false, |it| {
         format!(
-            "the output leaves out {it} of the input, which the table lacks; extend the table, or choose the columns with `keep`"
+            "the output leaves out {it} of the input, which the table does not have; extend the table, or choose the columns with `keep`"
         )
     })
 }

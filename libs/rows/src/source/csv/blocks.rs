@@ -97,7 +97,7 @@ impl CsvBlocks {
         }
         lone_quotes::follow(text, self.delimiter, self.line).map_err(|line| {
             RowsError::Refused(format!(
-                "the quote that begins a text in line {line} is not closed before other values; --csv quotes=no takes quotes for part of the texts"
+                "the quote that begins a text in line {line} is not closed before other values; --csv quotes=no treats quotes as ordinary characters"
             ))
         })
     }

@@ -343,7 +343,7 @@ mod tests {
         assert_eq!(told("0,1,2\n5,6,7\n").1, ["0", "1", "2"]);
         assert_eq!(told(",a,a\n0,1,2\n").1, ["column_1", "a", "a_2"]);
         let unclear = CsvDialect::new("A,5,7\nB,6,8\n", &[], &CsvForm::default()).unwrap_err();
-        assert!(unclear.contains("'A', '5', '7'; --csv names=yes or --csv names=no says"), "{unclear}");
+        assert!(unclear.contains("'A', '5', '7'; use --csv names=yes or --csv names=no"), "{unclear}");
         let said = CsvForm { names: Some(false), ..CsvForm::default() };
         assert_eq!(CsvDialect::new("A,5,7\nB,6,8\n", &[], &said).unwrap().records_before_rows, 0);
     }

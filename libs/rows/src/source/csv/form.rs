@@ -37,12 +37,13 @@ impl CsvForm {
                 "quotes" => form.quotes = Some(yes_or_no(key, value)?),
                 "encoding" => {
                     let known = encoding::named(value);
-                    let unknown = || format!("encoding: '{value}' is not known; windows-1252 is one");
+                    let unknown =
+                        || format!("encoding: '{value}' is not known; use a name such as windows-1252");
                     form.encoding = Some(known.ok_or_else(unknown)?);
                 }
                 "sheet" => form.sheet = Some(value.to_owned()),
                 "missing" => form.missing.push(value.to_owned()),
-                _ => return Err(format!("CSV files have no '{key}'; there are {KNOWN}")),
+                _ => return Err(format!("unknown CSV option '{key}'; the options are {KNOWN}")),
             }
         }
         Ok(form)
@@ -54,7 +55,7 @@ fn delimiter(value: &str) -> Result<u8, String> {
         ("tab" | "\\t", _) => Ok(b'\t'),
         ("none", _) => Ok(NO_DELIMITER),
         (_, [one]) if !one.is_ascii_alphanumeric() && *one != b'"' => Ok(*one),
-        _ => Err(format!("delimiter: '{value}' is none; it is one character such as ; or |, or tab")),
+        _ => Err(format!("delimiter: '{value}' is not valid; use one character such as ; or |, or tab")),
     }
 }
 
@@ -62,7 +63,7 @@ fn decimal(value: &str) -> Result<DecimalMark, String> {
     match value {
         "." => Ok(DecimalMark::Point),
         "," => Ok(DecimalMark::Comma),
-        _ => Err(format!("decimal: '{value}' stands before no fraction; a point or a comma does")),
+        _ => Err(format!("decimal: '{value}' is not a decimal mark; use a point or a comma")),
     }
 }
 
@@ -70,7 +71,7 @@ fn yes_or_no(key: &str, value: &str) -> Result<bool, String> {
     match value {
         "yes" | "true" => Ok(true),
         "no" | "false" => Ok(false),
-        _ => Err(format!("{key}: it is yes or no, and not '{value}'")),
+        _ => Err(format!("{key}: expected yes or no, got '{value}'")),
     }
 }
 
@@ -90,12 +91,12 @@ mod tests {
         };
         assert_eq!(form, Ok(expected));
         for (key, value, reason) in [
-            ("delimiter", "ab", "delimiter: 'ab' is none; it is one character such as ; or |, or tab"),
-            ("decimal", ";", "decimal: ';' stands before no fraction; a point or a comma does"),
+            ("delimiter", "ab", "delimiter: 'ab' is not valid; use one character such as ; or |, or tab"),
+            ("decimal", ";", "decimal: ';' is not a decimal mark; use a point or a comma"),
             (
                 "header",
                 "no",
-                "CSV files have no 'header'; there are delimiter, decimal, names, quotes, encoding, missing and sheet",
+                "unknown CSV option 'header'; the options are delimiter, decimal, names, quotes, encoding, missing and sheet",
             ),
         ] {
             assert_eq!(CsvForm::new([(key, value)]), Err(reason.to_owned()));

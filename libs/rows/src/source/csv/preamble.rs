@@ -145,7 +145,7 @@ pub(super) fn find(
                 let shown: Vec<String> =
                     candidate.names.iter().map(|cell| format!("'{}'", cell.trim())).collect();
                 return Err(format!(
-                    "its first line has the names of the columns, or the first row: {}; --csv names=yes or --csv names=no says which",
+                    "cannot determine whether the first line is a header or a row: {}; use --csv names=yes or --csv names=no",
                     shown.join(", ")
                 ));
             }

@@ -114,7 +114,7 @@ impl RowReader for CsvReader<'_> {
             }
             let Some(line) = self.read_record() else { break };
             let Some(values) = self.record.values() else {
-                reject(line, "the row is no UTF-8".to_owned(), Map::new())?;
+                reject(line, "the row is not valid UTF-8".to_owned(), Map::new())?;
                 continue;
             };
             if !self.is_row(values) {
@@ -144,7 +144,7 @@ impl RowReader for CsvReader<'_> {
             && self.block.is_last
         {
             numbers.pop();
-            reject(line, "it sums up the rows above, and is none of them".to_owned(), values)?;
+            reject(line, "the row is a total of the rows above, not data".to_owned(), values)?;
         }
         let finished =
             |mut column: StringBuilder| Arc::new(column.finish().slice(0, numbers.len())) as ArrayRef;

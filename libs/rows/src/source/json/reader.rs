@@ -213,7 +213,7 @@ impl<'a> NdjsonReader<'a> {
         if batch.num_rows() == count {
             Ok(batch)
         } else {
-            Err(ArrowError::JsonError("there is not one object on the line".to_owned()))
+            Err(ArrowError::JsonError("the line does not have exactly one JSON object".to_owned()))
         }
     }
 }

@@ -75,7 +75,7 @@ pub(crate) fn parquet_schema(schema: &SchemaRef) -> Result<SchemaRef, String> {
     let field = |field: &FieldRef| {
         parquet_field(field).map_err(|kind| {
             let name = field.name();
-            format!("column '{name}' has the type {kind}, which Parquet lacks; leave it out or convert it")
+            format!("column '{name}' has the type {kind}, which Parquet does not support; leave it out or convert it")
         })
     };
     let fields: Fields = schema.fields().iter().map(field).collect::<Result<_, _>>()?;
@@ -212,7 +212,10 @@ mod tests {
         let cut = file(&batch(&["Köln"], 1), None)[..100].to_vec();
         for (bytes, expected) in [
             (b"FEA1....".to_vec(), "Feather file of the old version 1"),
-            (stream(&[spans]), "column 'term' has the type Interval(MonthDayNano), which Parquet lacks"),
+            (
+                stream(&[spans]),
+                "column 'term' has the type Interval(MonthDayNano), which Parquet does not support",
+            ),
             (cut, "its rows cannot be read"),
             (stream(&[RecordBatch::new_empty(Arc::new(Schema::empty()))]), "it has no columns"),
         ] {

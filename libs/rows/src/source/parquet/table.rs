@@ -146,7 +146,8 @@ impl ParquetTable {
             let file = &files[slice.file];
             let (bucket, mut one) = in_store(file)?;
             if common.as_ref().is_some_and(|common| common.url != bucket.url) {
-                let reason = "it lies in another place than the files before it; a run reads from one bucket";
+                let reason =
+                    "the file is in a different store than the files before it; a run reads from one bucket";
                 return Err(RowsError::file(&file.name, reason));
             }
             let values = partitions.iter().map(|column| column.value(file));

@@ -152,7 +152,7 @@ fn decoded(source: ByteSource, said: Option<&'static Encoding>) -> io::Result<(B
     let Some(encoding) = encoding.or(guessed) else { return Ok((source, None)) };
     let note = guessed.map(|guessed| {
         let name = guessed.name().to_lowercase();
-        format!("it is no UTF-8, and read as {name}; --csv encoding=… says another one")
+        format!("the file is not UTF-8, and is read as {name}; --csv encoding=… sets another encoding")
     });
     let decoder = DecodeReaderBytesBuilder::new().encoding(Some(encoding)).build(source);
     Ok((Box::new(decoder), note))

@@ -304,7 +304,7 @@ fn dialect(
     let lines = std::str::from_utf8(lines).map_err(|error| {
         let line = lines[..error.valid_up_to()].iter().filter(|byte| **byte == b'\n').count() + 1;
         let reason = format!(
-            "line {line} is neither UTF-8 nor UTF-16; --csv encoding=windows-1252 says how it was saved, if it was on Windows"
+            "line {line} is neither UTF-8 nor UTF-16; if the file was saved on Windows, try --csv encoding=windows-1252"
         );
         RowsError::file(name, reason)
     })?;
@@ -316,7 +316,7 @@ fn dialect(
     CsvDialect::new(lines, further, form).map_err(|reason| {
         RowsError::file(
             name,
-            Reason::quoting("its rows and columns cannot be told apart", format!("{reason}{note}")),
+            Reason::quoting("the file cannot be split into rows and columns", format!("{reason}{note}")),
         )
     })
 }
@@ -376,7 +376,8 @@ pub(crate) fn unclear(field: &Field, value: &str) -> RowsError {
 
 fn question(name: &str, value: &str) -> Reason {
     let other = value.replace(['.', ','], "");
-    let advice = format!("--csv decimal=. or --csv decimal=, says it; --text {name} leaves it as it is");
+    let advice =
+        format!("--csv decimal=. or --csv decimal=, sets the decimal mark; --text {name} leaves it as it is");
     Reason::quoting(
         format!("column '{name}': is the mark in its numbers a decimal one, or one for thousands? {advice}"),
         format!("column '{name}': is {value} a number with a fraction, or {other}? {advice}"),

@@ -133,7 +133,7 @@ fn opened(bytes: &Bytes) -> io::Result<Book> {
         Err(OdsError::Password) => Err(locked()),
         Err(_) if is_excel => Err(unreadable(error)),
         Err(OdsError::FileNotFound(_) | OdsError::InvalidMime(_)) => {
-            Err(invalid("it is a ZIP archive, but no workbook; unpack it"))
+            Err(invalid("it is a ZIP archive, not a workbook; unpack it"))
         }
         Err(error) => Err(unreadable(error)),
     }
@@ -187,7 +187,7 @@ fn written(book: &mut Book, sheet: &str, extent: Extent) -> io::Result<File> {
     if extent.rows() * extent.columns() > MOST_CELLS {
         return Err(invalid(format!(
             "sheet '{sheet}' has cells in {} rows and {} columns, too many to read; delete the cells that \
-             stand far from the table, or save the sheet as `CSV UTF-8`",
+             are far from the table, or save the sheet as `CSV UTF-8`",
             extent.rows(),
             extent.columns()
         )));
@@ -425,7 +425,7 @@ x,1e300,,,,,
         let broken = STANDARD.encode(&STANDARD.decode(TOWNS).unwrap()[..1000]);
         let old = STANDARD.encode(b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1");
         for (file, expected) in [
-            (ARCHIVE, "it is a ZIP archive, but no workbook; unpack it"),
+            (ARCHIVE, "it is a ZIP archive, not a workbook; unpack it"),
             (broken.as_str(), "the workbook cannot be read"),
             (old.as_str(), "the workbook cannot be read"),
         ] {

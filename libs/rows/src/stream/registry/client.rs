@@ -325,7 +325,7 @@ impl RegistryClient {
             .map_err(|error| unavailable(innermost(&error)))?;
         if status.is_success() {
             return serde_json::from_slice(&text)
-                .map_err(|_| unavailable("it answers, but not as a registry".to_owned()));
+                .map_err(|_| unavailable("the server responds, but not as a registry".to_owned()));
         }
         let ErrorResponse { error_code, message } = serde_json::from_slice(&text).unwrap_or_default();
         let message = self.quoted(&message.unwrap_or_default());

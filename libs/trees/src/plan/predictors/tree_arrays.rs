@@ -51,7 +51,10 @@ impl TreeArrays {
         let mut splits: Vec<Split> = (0..columns.len()).map(split).collect();
         let with_sets = data.array(self.category_splits, index)?;
         let bits = data.array(self.category_bits, u32::from_le_bytes)?;
-        require(with_sets.len().checked_mul(self.category_words) == Some(bits.len()), "it lacks categories")?;
+        require(
+            with_sets.len().checked_mul(self.category_words) == Some(bits.len()),
+            "its categories are missing",
+        )?;
         for (at, bits) in with_sets.into_iter().zip(bits.chunks(self.category_words.max(1))) {
             let set = Categories { bits: bits.to_vec(), truncates_negative: false };
             splits.get_mut(at).ok_or_else(|| invalid("categories belong to no split"))?.test =

@@ -35,7 +35,7 @@ impl Classes {
         let starts = data.indexes(stored.starts)?;
         let classes = data.bytes(stored.classes)?.to_vec();
         let fits = starts.first() == Some(&0) && starts.is_sorted() && starts.len() == classes.len();
-        require(fits, "its classes of characters are damaged")?;
+        require(fits, "its classes of characters are corrupt")?;
         let of_ascii =
             std::array::from_fn(|code| classes[starts.partition_point(|start| *start <= code as u32) - 1]);
         Ok(Self { starts, classes, of_ascii })
@@ -87,7 +87,7 @@ pub(super) struct Replacements {
 
 impl Replacements {
     pub(super) fn read(stored: StoredReplacements, data: &Data<'_>) -> Result<Self, TreeError> {
-        let damaged = || invalid("its replacements of characters are damaged");
+        let damaged = || invalid("its replacements of characters are corrupt");
         let mut of_ascii = std::array::from_fn(|code| code as u8);
         let mut others = HashMap::default();
         for (code, text) in data.indexes(stored.characters)?.into_iter().zip(data.texts(&stored.texts)?) {

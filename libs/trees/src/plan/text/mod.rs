@@ -60,7 +60,7 @@ impl Vectorizer {
         let count = terms.len();
         let vocabulary: HashMap<_, _> = terms.into_iter().map(Box::from).zip(0..).collect();
         let fits = vocabulary.len() == count && weights.as_ref().is_none_or(|weights| weights.len() == count);
-        require(fits, "its vocabulary is damaged")?;
+        require(fits, "its vocabulary is corrupt")?;
         let analyzer = Analyzer::read(analyzer, data)?;
         Ok(Self { column, analyzer, vocabulary, is_binary, is_sublinear, weights, norm })
     }

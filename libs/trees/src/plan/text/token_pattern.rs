@@ -34,7 +34,7 @@ impl TokenPattern {
         let compile =
             || RegexBuilder::new(pattern).unicode(false).size_limit(COMPILED_PATTERN_BYTES_MAX).build();
         let regex = (pattern.len() <= PATTERN_BYTES_MAX).then(compile).and_then(Result::ok);
-        let regex = regex.ok_or_else(|| unsupported("its token pattern is too large, or damaged"))?;
+        let regex = regex.ok_or_else(|| unsupported("its token pattern is too large, or corrupt"))?;
         require(regex.captures_len() <= 2, "its token pattern has several groups")?;
         Ok(Self::Regex(regex))
     }

@@ -63,8 +63,8 @@ impl JsonSchema {
             messages::row(&message, &self.selection.path.join("."))?
         };
         let Some(row) = row else { return Ok(None) };
-        let fields: BTreeMap<String, &RawValue> =
-            serde_json::from_slice(row).map_err(|error| format!("it is no JSON object: {error}"))?;
+        let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(row)
+            .map_err(|error| format!("the message is not a JSON object: {error}"))?;
         let inputs = fields.iter().filter(|(name, _)| self.selection.is_input(name));
         let inputs = object(inputs.map(|(name, value)| (name, value.get().as_bytes())));
         let placeholders =

@@ -178,7 +178,8 @@ impl Protobuf {
     }
 
     fn decode_one(&mut self, value: &[u8]) -> DecodeResult {
-        let (indexes, value) = frame::split_type(value).ok_or("it does not say which message it is")?;
+        let (indexes, value) =
+            frame::split_type(value).ok_or("the value does not specify its Protobuf message type")?;
         let descriptor = self.message_type(&indexes, &wire::split(value)?);
         let mut descriptor = descriptor.ok_or_else(|| format!("its schema has no message {indexes:?}"))?;
         let mut row = Cow::Borrowed(value);
