@@ -1,5 +1,5 @@
-//! Finds what differs between two states. States share their unchanged parts, so the time depends on the size
-//! of the change and not on the number of models.
+//! Finds the differences between two states. States share their unchanged parts, so the time depends on the
+//! size of the change and not on the number of models.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Log time, which only log entries advance, and wall time, which is only shown to people.
+//! Log time, which only log entries advance, and wall time, which is only shown to users.
 
 use serde::Serialize;
 

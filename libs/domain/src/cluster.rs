@@ -1,4 +1,4 @@
-//! The cluster as a whole: its identity, its feature level and its clock.
+//! Cluster-wide state: identity, feature level and clock.
 
 use serde::Serialize;
 

@@ -1,15 +1,15 @@
-//! Encodes commands, events, answers and the state in a form that stays readable for ever. Only this file
+//! Encodes commands, events, responses and the state in a format that stays readable forever. Only this file
 //! names the serialisation library.
 //!
 //! The library writes values by position and without their types, so a changed struct would misread old bytes
 //! unnoticed. Hence these rules:
 //!
 //! - Most types of [`crate`] derive how they are stored: their fields in order, and before them, for an enum,
-//!   the place of the variant. Whoever adds, moves or removes a field or a variant changes the stored form, and
-//!   a golden test fails. Only new variants at the end of an enum leave old bytes as they are.
-//! - Stored bytes never change. The form from before a change becomes a frozen struct, such as `SettingsV1`.
-//!   The new form is a new version. `tests/golden/README.md` has the steps.
-//! - `forms.rs` has the types that are not stored as all their fields.
+//!   the index of the variant. Adding, moving or removing a field or a variant changes the storage format,
+//!   and a golden test fails. Only new variants at the end of an enum leave old bytes as they are.
+//! - Stored bytes never change. The format from before a change becomes a frozen struct, such as
+//!   `SettingsV1`. The new format is a new version. `tests/golden/README.md` has the steps.
+//! - `forms.rs` has the types that are not stored field by field.
 //! - Every stored type has a number and a schema version, which precede its bytes. Numbers are only added and
 //!   never reused.
 //! - A value is written in the oldest version that can hold all of it, so that members which know only that
@@ -18,7 +18,7 @@
 //! - Every pair of number and version has a golden file.
 //! - Every decode has a memory limit, counts allocations against it, and refuses leftover bytes.
 //!
-//! Layout: integers big-endian and of fixed width, lengths as `u64`, places of variants as `u32`.
+//! Layout: integers big-endian and of fixed width, lengths as `u64`, indexes of variants as `u32`.
 
 mod additions;
 mod commands;
@@ -41,7 +41,7 @@ use sha2::{Digest, Sha256};
 
 use crate::{Command, Event, Outcome, State};
 
-/// Largest command, event or answer that can be read.
+/// Largest command, event or response that can be read.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// Memory limits for reading a small and a large state: see [`thaw_part_of_state`].
 const SMALL_STATE_BYTES_MAX: usize = 1 << 30;
@@ -57,7 +57,7 @@ pub enum CodecError {
         "stored {what} has type number {number:#06x}, which this binary does not know; update starling on this node"
     )]
     UnknownType {
-        /// Command, event, answer or state.
+        /// Command, event, response or state.
         what: &'static str,
         number: u16,
     },
@@ -66,7 +66,7 @@ pub enum CodecError {
         "stored {what} of type {number:#06x} has schema version {version}, which this binary does not know; update starling on this node"
     )]
     UnknownVersion {
-        /// Command, event, answer or state.
+        /// Command, event, response or state.
         what: &'static str,
         number: u16,
         version: u16,
@@ -75,7 +75,7 @@ pub enum CodecError {
     #[error("stored {what} is damaged: {reason}")]
     Damaged {
         what: &'static str,
-        /// The message of the part that noticed the damage.
+        /// The message of the decoder that detected the corruption.
         reason: String,
     },
 }
@@ -138,7 +138,7 @@ pub fn decode_event(bytes: &[u8]) -> Result<Event, CodecError> {
     split("event", bytes)?.restore()
 }
 
-/// Encodes an answer as number, version and fields.
+/// Encodes a response as number, version and fields.
 pub fn encode_outcome(outcome: &Outcome) -> Bytes {
     join(outcome.store())
 }
@@ -176,7 +176,7 @@ pub fn known_types() -> Vec<(&'static str, u16, u16)> {
     kinds.into_iter().flat_map(of_kind).collect()
 }
 
-/// Stores a type in the form of another one.
+/// Stores a type in the encoding of another one.
 macro_rules! stored_as {
     ($live:ident as $form:ty, |$this:ident| $to:expr, |$frozen:pat_param| $from:expr) => {
         impl bincode::Encode for $live {
@@ -203,8 +203,8 @@ macro_rules! stored_as {
 }
 use stored_as;
 
-/// Stores only some fields of a struct, and reads the others as the given values. What contains the struct has
-/// to store the others itself.
+/// Stores only some fields of a struct, and reads the others as the given values. The enclosing type has to
+/// store the others itself.
 macro_rules! stored_without {
     ($live:ident $(<$generic:ident>)? { $($field:ident),* } $($other:ident: $value:expr),*) => {
         impl $(<$generic: bincode::Encode>)? bincode::Encode for $live $(<$generic>)? {
@@ -299,7 +299,8 @@ fn damaged(what: &'static str, error: DecodeError) -> CodecError {
     }
 }
 
-/// Carries an error through the library. Of its errors, only this one can hold another.
+/// Wraps an error so that it can pass through the library. Only this variant of the library's error can hold
+/// another error.
 fn carried(error: CodecError) -> DecodeError {
     DecodeError::Io { inner: std::io::Error::other(error), additional: 0 }
 }

@@ -1,14 +1,14 @@
-//! The id of a decision: an opaque word that says which version a request got, and why. The decision can be
-//! explained, and its reward credited, without a look-up.
+//! The prediction id: an opaque string that encodes a routing decision, that is, which version a request got
+//! and why. The decision can be explained, and its reward credited, without a lookup.
 //!
-//! Format 1, fixed for ever: the byte `format (1)`, then as LEB128 varints the node, boot, sequence, model
-//! id, epoch, rule (0 for none, else index + 1), enrolment bucket and arm bucket (each 0 for none, else
-//! bucket + 1), then a check byte (the low byte of the xxh3 of all bytes before it). The bytes are written as
+//! Format 1, fixed forever: the byte `format (1)`, then as LEB128 varints the node, boot, sequence, model id,
+//! epoch, rule (0 for none, else index + 1), enrollment bucket and arm bucket (each 0 for none, else bucket +
+//! 1), then a check byte (the low byte of the xxh3 of all bytes before it). The bytes are written as
 //! base64url without padding, which gives about 30 characters. Varints are the shortest possible and spare
 //! bits are zero, so a decision has exactly one id.
 //!
-//! Format 2, also fixed, is for decisions that contain the result of a rollout's draw. After the arm bucket
-//! come the version's ordinal and the log time in milliseconds. It is written from feature level
+//! Format 2, also fixed, is for decisions that contain the version that a rollout assigned. After the arm
+//! bucket come the version's ordinal and the log time in milliseconds. It is written from feature level
 //! [`super::rollouts::BY_DECISION_SINCE`] on.
 
 use std::fmt;
@@ -23,11 +23,11 @@ use crate::codec::{Decode, Encode};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Decision {
-    /// The node that decided, which is also the decision's home.
+    /// The node that routed the request, called the decision's home.
     pub node: NodeId,
-    /// Number of the node's start after which it decided.
+    /// The node's boot number at the time of the decision.
     pub boot: u32,
-    /// Counts the node's decisions since that start.
+    /// Counts the node's decisions since that boot.
     pub sequence: u64,
     /// See [`super::Model::id`].
     pub model_id: u64,
@@ -38,15 +38,15 @@ pub struct Decision {
     pub enrolment: Option<Bucket>,
     /// Bucket that decided which arm the request got.
     pub arm: Option<Bucket>,
-    /// Version and time of a rollout's draw. With it a reward can be credited even if the weights of its
-    /// epoch are no longer known.
+    /// The version that a rollout assigned, and when. With it a reward can be credited even if the weights of
+    /// its epoch are no longer known.
     pub drawn: Option<Drawn>,
 }
 
-/// The result of a rollout's draw.
+/// A rollout's assignment of a request to a version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Drawn {
-    /// The version that was chosen to answer.
+    /// The version that was chosen to serve the request.
     pub version: Ordinal,
     /// Log time in milliseconds.
     pub at_millis: u64,
@@ -57,7 +57,7 @@ impl Drawn {
         Self { version, at_millis: at.as_micros() / 1_000 }
     }
 
-    /// Log time of the draw, to the millisecond.
+    /// Log time of the assignment, to the millisecond.
     pub fn at(&self) -> LogTime {
         LogTime::from_micros(self.at_millis.saturating_mul(1_000))
     }
@@ -66,9 +66,9 @@ impl Drawn {
 /// Position of a decision in the order in which its node made them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Encode, Decode, Serialize)]
 pub struct DecisionNumber {
-    /// Number of the node's start.
+    /// The node's boot number.
     pub boot: u32,
-    /// Counts the node's decisions since that start.
+    /// Counts the node's decisions since that boot.
     pub sequence: u64,
 }
 
@@ -79,7 +79,7 @@ impl DecisionNumber {
     pub const ALL: Self = Self { boot: u32::MAX, sequence: u64::MAX };
 }
 
-/// The text that is no decision id, shortened.
+/// The string that is not a valid prediction id, truncated.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("'{0}' is not a decision id; it comes from the response parameter starling_decision")]
 pub struct InvalidDecision(pub String);
@@ -90,7 +90,7 @@ const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwx
 /// Format, six varints of 64 bits, one of 32, rule, two buckets, check byte.
 const BYTES_MAX: usize = 1 + 6 * 10 + 5 + 3 + 2 * 3 + 1;
 const TEXT_BYTES_MAX: usize = (BYTES_MAX * 4).div_ceil(3);
-/// Most characters of a wrong text that an error repeats.
+/// Maximum number of characters of an invalid id that an error repeats.
 const SHOWN_CHARACTERS_MAX: usize = 100;
 
 impl Decision {
@@ -249,7 +249,7 @@ fn push_base64(bytes: &[u8], to: &mut String) {
     }
 }
 
-/// `None` if the text has a foreign character, an impossible length, or spare bits that are set.
+/// `None` if the text has an invalid character, an impossible length, or spare bits that are set.
 fn decode_base64<'a>(text: &[u8], buffer: &'a mut [u8; BYTES_MAX]) -> Option<&'a [u8]> {
     if text.len() > TEXT_BYTES_MAX || text.len() % 4 == 1 {
         return None;

@@ -1,4 +1,5 @@
-//! Which members have handed over their inference logs, and with which members logged rows may have been lost.
+//! Tracks the members that have handed over their inference logs, and those whose logged rows may have been
+//! lost.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,33 +11,34 @@ use super::{FeatureLevel, LogIndex, NodeId, ResourceName, Resources, WallTime};
 use crate::codec::{Decode, Encode};
 
 pub const HANDOVER_SINCE: FeatureLevel = FeatureLevel::new(18);
-/// Most losses in the state. Beyond this number the two oldest are merged.
+/// Maximum number of losses in the state. Beyond this number the two oldest are merged.
 pub const LOSSES_MAX: usize = 256;
 /// Kind of the resource that makes the model of the same name log its predictions.
 pub const LOGGING_KIND: &str = "Capture";
-/// Most models whose first loss is remembered. Beyond this number the oldest entry goes.
+/// Maximum number of models whose first loss is remembered. Beyond this number the oldest entry is dropped.
 const LOGGING_MODELS_MAX: usize = 10_000;
 
-/// A point in the life of a node. A copy with this stamp has everything that the node had logged by then. The default
-/// is older than all others.
+/// A node's boot number and wall time. A copy with this stamp has everything that the node had logged by
+/// then. The default is older than all others.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Serialize)]
 pub struct CopyStamp {
-    /// Rises with each start of the node.
+    /// The boot number, which rises with each start of the node.
     pub boot: u32,
-    /// By the node's own clock.
+    /// The time by the node's own clock.
     pub at: WallTime,
 }
 
-/// The removal of a member whose inference log no other member was known to have, or its start from an older disk.
+/// A possible loss of logged rows: a member was removed while no other was known to have its inference log,
+/// or it started from an older disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct Loss {
     pub node_id: NodeId,
     pub is_non_voting: bool,
-    /// Time of its handover, or else at which the cluster last heard from it.
+    /// Time of the member's handover, or else the time at which it was last reachable.
     pub last_heard: WallTime,
     /// Time of the last change that the older disk has. `None` for a removal.
     pub restored_to: Option<WallTime>,
-    /// Time of the latest handover before, whose rows the node may have kept; the default if there was none.
+    /// Time of the latest earlier handover, whose rows the node may have kept; the default if there was none.
     pub last_handover: WallTime,
     /// Index of the log entry that noted the loss.
     pub index: LogIndex,
@@ -52,8 +54,8 @@ pub struct Handovers {
     pub(crate) last_inherited: WallTime,
     /// The oldest first.
     losses: Arc<VecDeque<Loss>>,
-    /// For each model that has logged at the time of a loss, the index from which it did. Its tables outlive its
-    /// resource, which may be deleted and created again.
+    /// For each model that was logging at the time of a loss, the log index since which it did. Its tables
+    /// outlive its resource, which may be deleted and created again.
     logging_since: OrdMap<ResourceName, LogIndex>,
 }
 

@@ -1,4 +1,4 @@
-//! Types for names and numbers that identify things. Texts are checked when they are parsed.
+//! Types for names and numbers that identify things. Strings are checked when they are parsed.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -61,7 +61,7 @@ number! {
     Ordinal, u64
 }
 number! {
-    /// Level of features that every voter can read and decide. Events raise it and never lower it.
+    /// Level of features that every voter can read and apply. Events raise it and never lower it.
     FeatureLevel, u32
 }
 
@@ -281,8 +281,8 @@ impl fmt::Display for VersionRef {
     }
 }
 
-/// Identity of the person or process that sent a command. The identities that many requests share are static
-/// texts, so they need no memory per request.
+/// Identity of the user or process that sent a command. The identities that many requests share are static
+/// strings, so they need no memory per request.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(transparent)]
 pub struct Principal(Cow<'static, str>);
@@ -371,7 +371,7 @@ pub struct PartsPerMillion(u32);
 impl PartsPerMillion {
     pub const WHOLE: Self = Self(1_000_000);
 
-    /// Refuses values above the whole.
+    /// Refuses values above 100%.
     pub fn new(value: u32) -> Result<Self, InvalidName> {
         if value > Self::WHOLE.0 {
             return Err(InvalidName::PartsPerMillion(value));
@@ -383,7 +383,7 @@ impl PartsPerMillion {
         self.0
     }
 
-    /// The difference to the whole.
+    /// The complement: 100% minus this value.
     pub const fn rest(self) -> Self {
         Self(Self::WHOLE.0 - self.0)
     }

@@ -62,7 +62,7 @@ impl Command {
         if self.is_telemetry() { EventClass::Telemetry } else { EventClass::Audit }
     }
 
-    /// Such commands come all the time and detect repetitions themselves, so their answers are not
+    /// Telemetry commands are frequent and detect duplicates themselves, so their responses are not
     /// remembered.
     fn is_telemetry(&self) -> bool {
         matches!(self, Self::Rollout(RolloutCommand::RecordFeedback(_)))
@@ -107,7 +107,7 @@ impl Command {
     }
 }
 
-/// A change of the state. Events are kept for ever, commands are not.
+/// A change of the state. Events are kept forever, commands are not.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(untagged)]
 pub enum Event {
@@ -123,32 +123,32 @@ pub enum Event {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum EventClass {
-    /// Changes made by people and controllers.
+    /// Changes made by users and controllers.
     Audit,
     /// Samples and deltas, which are numerous.
     Telemetry,
 }
 
-/// The answer to a command, the same on every node.
+/// The response to a command, the same on every node.
 pub type Outcome = Result<Accepted, Rejection>;
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Accepted {
     /// Index of the log entry that carried the command.
     pub log_index: LogIndex,
-    /// False if the state already was as the command wants it.
+    /// False if the command changed nothing, because the state was already as requested.
     pub changed: bool,
     /// Ordinal or node id that the command created, or that already existed as requested.
     pub created: Option<u64>,
 }
 
-/// The part of a log entry beside its command. All events of the entry share it.
+/// The metadata of a log entry. All events of the entry share it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EntryContext {
     pub log_index: LogIndex,
     /// Log time of the leader, never before that of the previous entry.
     pub log_time: LogTime,
-    /// Wall clock of the leader, for people.
+    /// Wall clock of the leader, for display.
     pub wall_time: WallTime,
     pub principal: Principal,
     /// Id that the client gave to the request. Retries repeat it.
@@ -192,12 +192,13 @@ impl State {
         }
     }
 
-    /// Returns the state that the command would lead to.
+    /// Returns the state that the command would produce.
     pub fn after(&self, command: &Command) -> Result<Self, Rejection> {
         self.after_at(command, self.cluster.log_time)
     }
 
-    /// For a command that is due only after some time. The state's own time stands still while the log is idle.
+    /// For a command that is due only after some time. The state's own time does not advance while the log is
+    /// idle.
     pub fn after_at(&self, command: &Command, log_time: LogTime) -> Result<Self, Rejection> {
         let context = EntryContext {
             log_index: LogIndex::new(u64::MAX),
@@ -240,8 +241,9 @@ impl State {
         }
     }
 
-    /// Applies a committed command. Advances the clock, and answers a retry with its first answer; otherwise
-    /// decides the command and folds its events. Returns the events for the history, and the answer.
+    /// Applies a committed command. Advances the clock, and responds to a retry with its first response;
+    /// otherwise decides the command and folds its events. Returns the events for the history, and the
+    /// response.
     pub fn apply(&mut self, context: &EntryContext, command: &Command) -> (Vec<Event>, Outcome) {
         self.cluster.advance_clock(context.log_time, context.wall_time);
         let now = self.cluster.log_time;

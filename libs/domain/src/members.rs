@@ -12,14 +12,15 @@ use super::rollouts::SUCCESSORS_SINCE;
 use super::{EntryContext, Event, FeatureLevel, NodeId, NodeUuid, Rejection, State, WallTime};
 use crate::codec::{Decode, Encode};
 
-/// Added to the index of the join entry to make a node id, so that an id never
-/// collides with a small number that a person made up.
+/// Added to the index of the join entry to make a node id, so that an id never collides with a small number
+/// that a user chose.
 pub const NODE_ID_OFFSET: u64 = 1_000;
 
 /// The founder is the only member that Raft knows before any join entry.
 pub const FOUNDER_NODE_ID: NodeId = NodeId::new(NODE_ID_OFFSET);
 
-/// Most ids of removed nodes in the state. They serve to refuse a removed node with the reason.
+/// Maximum number of ids of removed nodes in the state. They let the cluster report the reason when it
+/// refuses a removed node.
 pub const REMOVED_MAX: usize = 10_000;
 
 /// Feature level from which a leader gives no vote to a non-voting member.
@@ -27,7 +28,7 @@ pub const NON_VOTING_SINCE: FeatureLevel = FeatureLevel::new(12);
 
 pub const MEMBERS_MAX: usize = 1_000;
 pub const LABELS_MAX: usize = 64;
-/// Most bytes in a label key, a label value, an address or the version of a member.
+/// Maximum number of bytes in a label key, a label value, an address or the version of a member.
 pub const WORD_BYTES_MAX: usize = 256;
 
 /// Addresses of a node, as `host:port`.
@@ -60,7 +61,7 @@ pub struct Member {
     pub draining: bool,
 }
 
-/// All members, in order of id.
+/// All members, sorted by id.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Members {
     by_id: OrdMap<NodeId, Arc<Member>>,
@@ -91,11 +92,11 @@ pub enum MemberCommand {
         node_id: NodeId,
         labels: BTreeMap<String, String>,
     },
-    /// Removes a member for good. Its id is never used again.
+    /// Removes a member permanently. Its id is never used again.
     Remove {
         node_id: NodeId,
     },
-    /// Notes that a member logs nothing more and has handed over its inference log. `None` takes that back.
+    /// Notes that a member logs nothing more and has handed over its inference log. `None` clears the mark.
     SetHandedOver {
         node_id: NodeId,
         stamp: Option<CopyStamp>,
@@ -106,7 +107,8 @@ pub enum MemberCommand {
         is_non_voting: bool,
         last_heard: WallTime,
     },
-    /// Remembers that a member has started from a disk that lacks the changes to its inference log in this period.
+    /// Remembers that a member has started from a disk that does not have the changes to its inference log in
+    /// this period.
     NoteRestoredDisk {
         node_id: NodeId,
         since: WallTime,
@@ -189,7 +191,7 @@ impl Members {
         stamps.map(|(_, stamp)| stamp.at).fold(self.handovers.last_inherited, WallTime::max)
     }
 
-    /// All members in order of id.
+    /// All members sorted by id.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Member>> {
         self.by_id.values()
     }
@@ -218,8 +220,8 @@ impl Members {
         self.removed.iter().map(|(node_id, node_uuid)| (*node_id, *node_uuid))
     }
 
-    /// The next older member, or the oldest one if there is none: see [`super::succession`]. `None` if the
-    /// node is a member itself, or if there are no members.
+    /// Returns the next older member, or the oldest one if there is none: see [`super::succession`]. `None`
+    /// if the node is a member itself, or if there are no members.
     pub(super) fn successor(&self, node_id: NodeId) -> Option<NodeId> {
         if self.by_id.contains_key(&node_id) {
             return None;
@@ -228,7 +230,7 @@ impl Members {
         older.or_else(|| self.by_id.get_min().map(|(id, _)| *id))
     }
 
-    /// The member that would stand in for a node if the one that answers for it now were removed.
+    /// The member that would take over from a node if the member that is responsible for it now were removed.
     pub(super) fn next_in_line_for(&self, node_id: NodeId) -> Option<NodeId> {
         let answers = self.successor(node_id).unwrap_or(node_id);
         let older = self.by_id.range(..answers).next_back();

@@ -5,14 +5,14 @@
 //! ramp therefore nests: a client that was in the 5 % is also in the 25 %.
 //!
 //! Each change may split intervals further. Ordinary changes merge as many as they split: 1,000 random
-//! changes of 4 arms stay below 200 intervals. If a table exceeds [`INTERVALS_MAX`] all the same, it is laid
-//! out anew, which once moves more buckets than necessary. The table after a series of changes is part of the
+//! changes of 4 arms stay below 200 intervals. If a table exceeds [`INTERVALS_MAX`] all the same, it is
+//! rebuilt, which once moves more buckets than necessary. The table after a series of changes is part of the
 //! history, so this rule may never change. It can only be replaced by another one from some feature level on.
 
 use super::bucket::{BUCKETS, Bucket};
 use super::{Ordinal, PartsPerMillion};
 
-/// Most intervals in a table. A table with more is laid out anew.
+/// Maximum number of intervals in a table. A table with more is rebuilt.
 pub const INTERVALS_MAX: usize = 4_096;
 
 /// Intervals that cover `0..BUCKETS` in order. Neighbours have different owners.
@@ -31,7 +31,7 @@ pub struct BucketRange {
 }
 
 impl OwnershipTable {
-    /// The first table of a route: contiguous ranges in the given order. The weights must sum to the whole.
+    /// The first table of a route: contiguous ranges in the given order. The weights must sum to 100%.
     pub fn new(weights: &[(Ordinal, PartsPerMillion)]) -> Self {
         let mut start = 0;
         let mut intervals = Vec::with_capacity(weights.len());
@@ -66,7 +66,7 @@ impl OwnershipTable {
         (bucket.get() < interval.end).then_some(interval.owner)
     }
 
-    /// The table for new weights, which must sum to the whole. Owners that shrink give up their last buckets;
+    /// The table for new weights, which must sum to 100%. Owners that shrink give up their last buckets;
     /// owners that grow take these in order.
     pub fn reweighted(&self, weights: &[(Ordinal, PartsPerMillion)]) -> Self {
         let target = |owner: Ordinal| {

@@ -10,7 +10,8 @@ use super::{FeatureLevel, Model, NodeId};
 pub const IDLE_SINCE: FeatureLevel = FeatureLevel::new(12);
 /// Feature level from which members publish [`GPUS_LABEL`] and [`MEMORY_LABEL`], and place versions by them.
 pub const CAPACITIES_SINCE: FeatureLevel = FeatureLevel::new(16);
-/// Feature level from which every measured version has its memory recorded, and versions without traffic give way.
+/// Feature level from which every measured version has its memory recorded, and versions without traffic
+/// yield their memory to others.
 pub const MEMORY_RANKS_SINCE: FeatureLevel = FeatureLevel::new(17);
 /// Label with the number of GPUs that a member uses. A member without GPUs does not have it.
 pub const GPUS_LABEL: &str = "starling/gpus";

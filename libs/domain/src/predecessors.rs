@@ -1,5 +1,6 @@
-//! The clusters that this one was restored from. A restore draws a new cluster id, which keeps the old nodes out. Hash
-//! keys, consumer groups and job ledgers live outside the cluster, so they go on under the id that they began with.
+//! The clusters that this one was restored from. A restore generates a new cluster id, which keeps the old
+//! nodes out. Hash keys, consumer groups and job ledgers live outside the cluster, so they keep the id under
+//! which they were created.
 //!
 //! Each restore stores one resource, named by the id of the cluster that made the backup. No command of a user can
 //! read or write that kind.

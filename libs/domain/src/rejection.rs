@@ -7,8 +7,8 @@ use super::resources::ResourceKey;
 use super::rollouts::SpecProblem;
 use crate::codec::{Decode, Encode};
 
-/// A refusal is replicated like a success, so a retry gets it again. New ones stand last, since their place is
-/// stored, and need a feature level.
+/// A refusal is replicated like a success, so a retry gets it again. Add new variants at the end, since their
+/// index is stored. They need a feature level.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, thiserror::Error)]
 pub enum Rejection {
     #[error("model '{0}' is not found; `starling get models` lists what there is")]

@@ -1,13 +1,13 @@
-//! Remembers the answers to recent commands, so that a retry gets the first answer and is not carried out
+//! Remembers the responses to recent commands, so that a retry gets the first response and is not carried out
 //! again.
 
 use imbl::{OrdMap, Vector};
 
 use super::{LogTime, Outcome, RequestId};
 
-/// Answers are dropped after this time: ten minutes of log time.
+/// Responses are dropped after this time: ten minutes of log time.
 pub const REMEMBERED_MICROS: u64 = 10 * 60 * 1_000_000;
-/// Most remembered answers.
+/// Maximum number of remembered responses.
 pub const REMEMBERED_MAX: usize = 100_000;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -17,12 +17,12 @@ pub struct RecentRequests {
 }
 
 impl RecentRequests {
-    /// `None` if the request is new or its answer was dropped.
+    /// `None` if the request is new or its response was dropped.
     pub fn answer_to(&self, request_id: RequestId) -> Option<&Outcome> {
         self.outcomes.get(&request_id)
     }
 
-    /// All answers in the order of their log times, for snapshots.
+    /// All responses in the order of their log times, for snapshots.
     pub fn iter(&self) -> impl Iterator<Item = (LogTime, RequestId, &Outcome)> {
         self.in_order.iter().filter_map(|(log_time, request_id)| {
             self.outcomes.get(request_id).map(|outcome| (*log_time, *request_id, outcome))

@@ -1,4 +1,4 @@
-//! Documents that people declare, such as contacts. The state treats them as texts with a name and numbers.
+//! Documents that users declare, such as contacts. The state treats them as strings with a name and numbers.
 //! Their meaning and their rules belong to higher layers, so that two versions of a binary cannot interpret
 //! one log differently.
 
@@ -15,18 +15,18 @@ use crate::codec::{Decode, Encode};
 
 pub const RESOURCES_SINCE: FeatureLevel = FeatureLevel::new(8);
 pub const DOCUMENT_BYTES_MAX: usize = 64 << 10;
-/// Most bytes in all documents together.
+/// Maximum number of bytes in all documents together.
 pub const DOCUMENTS_BYTES_MAX: usize = 64 << 20;
-/// Most bytes in a status, and in a detail with its name.
+/// Maximum number of bytes in a status, and in a detail with its name.
 pub const STATUS_BYTES_MAX: usize = 4 << 10;
-/// Most details of all resources together.
+/// Maximum number of details of all resources together.
 pub const DETAILS_MAX: usize = 20_000;
-/// From this many details on, no run is started on request, because alerts need details too.
+/// Once there are this many details, requests to start a run are refused, because alerts need details too.
 pub const DETAILS_FOR_STARTS_MAX: usize = DETAILS_MAX / 4 * 3;
 pub const RESOURCES_MAX: usize = 20_000;
-/// Most statuses, and most details, in one command.
+/// Maximum number of statuses, and of details, in one command.
 pub const STATUSES_MAX: usize = 1_000;
-/// For [`ResourceCommand::SetDetailsTogether`], and the runs that orchestrators ask for.
+/// For [`ResourceCommand::SetDetailsTogether`], and the runs that orchestrators request.
 pub const TOGETHER_SINCE: FeatureLevel = FeatureLevel::new(17);
 
 /// Identifies a resource within the cluster.
@@ -52,7 +52,7 @@ pub struct Resource {
     pub uid: LogIndex,
     /// Log index of the entry that brought the current document.
     pub revision: LogIndex,
-    /// The document in a canonical form, so that equal documents are equal texts.
+    /// The document in a canonical form, so that equal documents are equal strings.
     pub document: Arc<str>,
     /// Status of the current document, set by its controller.
     pub status: Option<Arc<str>>,
@@ -72,7 +72,7 @@ pub struct Detail {
     pub at: LogTime,
 }
 
-/// All resources, in order of kind and name.
+/// All resources, sorted by kind and name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Resources {
     by_key: OrdMap<ResourceKey, Arc<Resource>>,
@@ -126,7 +126,7 @@ pub enum ResourceCommand {
     /// Creates a resource or replaces its document.
     Put {
         key: ResourceKey,
-        /// The whole document, without a status.
+        /// The complete document, without a status.
         document: Arc<str>,
         /// Feature level that every member needs to read the document.
         needs: FeatureLevel,
@@ -182,7 +182,7 @@ pub enum ResourceEvent {
     },
 }
 
-/// Leaves out notes of a controller to itself, such as the plan of a job. Their names begin with a dot.
+/// Leaves out a controller's internal details, such as the plan of a job. Their names begin with a dot.
 fn without_notes<S: Serializer>(details: &[DetailUpdate], serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_seq(details.iter().filter(|update| !update.about.starts_with('.')))
 }
@@ -209,7 +209,7 @@ impl ResourceEvent {
 }
 
 impl Resources {
-    /// All resources in order of kind and name.
+    /// All resources sorted by kind and name.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Resource>> {
         self.by_key.values()
     }
@@ -342,7 +342,7 @@ pub(super) fn decide(state: &State, command: &ResourceCommand) -> Result<Vec<Eve
         ResourceCommand::Delete { key, uid, at_once } => {
             let known = match (resources.get(key), uid) {
                 (None, None) => return Err(Rejection::UnknownResource(key.clone())),
-                // The resource that the command means has already been deleted.
+                // The resource that the command refers to has already been deleted.
                 (None, Some(_)) => return Ok(vec![]),
                 (Some(known), Some(uid)) if known.uid != *uid => return Ok(vec![]),
                 (Some(known), _) => known,

@@ -1,5 +1,5 @@
-//! Determines which node answers for the decisions of a removed one: it takes their rewards, and credits each
-//! once.
+//! Determines which node is responsible for the decisions of a removed one: that node receives their rewards,
+//! and credits each once.
 //!
 //! The successor is the next older member, or the oldest of all if there is none. Ids only grow, so no new
 //! node can come between: a successor is replaced only when it is removed itself. A node that considers
@@ -9,21 +9,21 @@
 use super::{NodeId, State};
 
 impl State {
-    /// The member that answers for a node. `None` if the node is a member and answers for itself, if it never
-    /// was one, or if it left before the log recorded which decisions were rewarded.
+    /// The member that is responsible for a node. `None` if the node is a member and is responsible for
+    /// itself, if it never was one, or if it left before the log recorded which decisions were rewarded.
     pub fn successor_of(&self, home: NodeId) -> Option<NodeId> {
         self.rollouts.newest_credited(home)?;
         self.members.successor(home)
     }
 
-    /// Removed nodes that this one answers for, in order.
+    /// Removed nodes that this one is responsible for, in order.
     pub fn predecessors_of(&self, node: NodeId) -> Vec<NodeId> {
         let homes = self.rollouts.credited().map(|(home, _)| home);
         homes.filter(|home| self.members.successor(*home) == Some(node)).collect()
     }
 
-    /// Nodes whose decisions this one would answer for if one other member were removed, in no order. It
-    /// follows their rewards in the log.
+    /// Nodes whose decisions this one would be responsible for if one other member were removed, in no order.
+    /// It follows their rewards in the log.
     pub fn followed_by(&self, node: NodeId) -> Vec<NodeId> {
         let members = self.members.iter().map(|member| member.node_id);
         let is_removed = |home: &NodeId| self.members.get(*home).is_none();

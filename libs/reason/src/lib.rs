@@ -1,8 +1,9 @@
-//! The reason for a failure, which keeps its description apart from the data that it quotes.
+//! The reason for a failure, which keeps its description separate from the data that it quotes.
 //!
-//! A description is text that we wrote. It names files, lines, columns and kinds of errors, and may be stored and shown
-//! anywhere. A quotation is a value from a request or a table, or text that we did not write, such as a model's exception
-//! or a store's reply. docs/guides/operate/data-protection.md says where a quotation may go.
+//! A description is text that we wrote. It names files, lines, columns and kinds of errors, and may be stored
+//! and shown anywhere. A quotation is a value from a request or a table, or text that we did not write, such
+//! as a model's exception or a store's reply. docs/guides/operate/data-protection.md specifies where a
+//! quotation may go.
 
 use std::{fmt, io};
 
@@ -14,15 +15,15 @@ const TRACEBACK_BYTES_MAX: usize = 4 << 10;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reason {
     description: String,
-    /// The whole message, if it has a quotation.
+    /// The complete message, if it has a quotation.
     quoting: Option<String>,
-    /// Where a model's code has raised the exception. It may quote data too, and is never stored.
+    /// The traceback of an exception in a model's code. It may quote data too, and is never stored.
     #[serde(skip)]
     traceback: Option<Box<str>>,
 }
 
 impl Reason {
-    /// `message` is what those see who may read the quotation in it. All others see `description`.
+    /// Users who may read the quoted data see `message`. All others see `description`.
     pub fn quoting(description: impl Into<String>, message: impl ToString) -> Self {
         let description = description.into();
         let message = message.to_string();
@@ -33,12 +34,12 @@ impl Reason {
         self.quoting.is_some()
     }
 
-    /// The whole message.
+    /// The complete message.
     pub fn with_quotation(&self) -> &str {
         self.quoting.as_deref().unwrap_or(&self.description)
     }
 
-    /// An empty traceback is none.
+    /// An empty traceback is ignored.
     pub fn with_traceback(self, traceback: &str) -> Self {
         Self { traceback: (!traceback.is_empty()).then(|| traceback.into()), ..self }
     }
@@ -76,7 +77,7 @@ impl fmt::Display for Reason {
     }
 }
 
-/// The text must be our own, and have no value in it.
+/// The text must be written by us, and must not contain user data.
 impl From<String> for Reason {
     fn from(description: String) -> Self {
         Self { description, quoting: None, traceback: None }
@@ -89,7 +90,7 @@ impl From<&str> for Reason {
     }
 }
 
-/// The operating system's messages are fixed texts. Any other error may quote what a decoder has read.
+/// The operating system's messages are fixed strings. Any other error may quote what a decoder has read.
 impl From<io::Error> for Reason {
     fn from(error: io::Error) -> Self {
         match error.get_ref() {

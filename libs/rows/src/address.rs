@@ -19,7 +19,7 @@ use crate::storage::{ObjectBucket, is_in_bucket};
 pub(crate) const DELTA_LOG: &str = "_delta_log";
 /// Hive writes this into a path for a missing value.
 const MISSING_PARTITION: &str = "__HIVE_DEFAULT_PARTITION__";
-/// Most files of a folder in which the sign of a table is looked for.
+/// Maximum number of files in a folder that are checked for a table's marker file.
 const LISTED_MAX: usize = 1_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,7 +41,7 @@ impl TableKind {
         }
     }
 
-    /// Whether a file with this name in that folder shows a table.
+    /// Whether a file with this name in that folder marks a table.
     fn is_sign(self, name: &str) -> bool {
         self != Self::Iceberg || [".metadata.json", "-m0.avro"].iter().any(|it| name.contains(it))
     }
@@ -136,7 +136,7 @@ impl EnclosingTable {
         Some(Self { kind, root: as_written.unwrap_or(root).display().to_string(), inside })
     }
 
-    /// Whether the address lies in a folder that the table's readers skip, such as `_bad_rows`.
+    /// Whether the address is in a folder that the table's readers skip, such as `_bad_rows`.
     pub(crate) fn is_hidden(&self) -> bool {
         self.inside.iter().any(|segment| is_hidden(segment))
     }

@@ -22,9 +22,10 @@ const IMAGE_FILES: &str = "image_files";
 pub(crate) struct Traits {
     /// A value that is not a number, in a column that may hold numbers. Empty if the column has no values.
     pub odd_value: Option<String>,
-    /// A number that can be read in two ways, such as `12.500`, if nothing in the files shows which is meant.
+    /// A number that can be read in two ways, such as `12.500`, if nothing in the files shows which is
+    /// correct.
     pub unclear_value: Option<String>,
-    /// The first file that lacks the column.
+    /// The first file that does not have the column.
     pub absent_in: Option<String>,
     /// No row shows that the column follows the one before it.
     pub has_open_order: bool,
@@ -70,7 +71,7 @@ pub(crate) fn written(name: &str, kind: ColumnType) -> Field {
     Field::new(name, DataType::Utf8, true).with_metadata(metadata)
 }
 
-/// Marks the texts of a column as cells of a CSV file or a workbook.
+/// Marks the strings of a column as cells of a CSV file or a workbook.
 pub(crate) fn as_cells(mut field: Field, cells: Cells) -> Field {
     let origin = if cells == Cells::OfWorkbook { OF_WORKBOOK } else { "" };
     field.metadata_mut().insert(CELLS.to_owned(), origin.to_owned());
@@ -98,12 +99,13 @@ pub(crate) fn images(name: &str) -> Field {
         .with_metadata(HashMap::from([(IMAGE_FILES.to_owned(), String::new())]))
 }
 
-/// Such a column feeds a bytes input, and is too large to be copied to the output unless the user asks for it.
+/// Such a column feeds a bytes input, and is too large to be copied to the output unless the user requests
+/// it.
 pub(crate) fn holds_images(field: &Field) -> bool {
     field.metadata().contains_key(IMAGE_FILES)
 }
 
-/// Type of the values that a text column holds; `None` if they are ordinary texts.
+/// Type of the values that a text column holds; `None` if they are ordinary strings.
 pub(crate) fn written_as(field: &FieldRef) -> Option<ColumnType> {
     ColumnType::named(field.metadata().get(WRITTEN_AS)?)
 }

@@ -1,5 +1,5 @@
-//! Compares the answers of two models to the same rows: how often they differ, by how much, and in which rows
-//! most.
+//! Compares the predictions of two models to the same rows: how often they differ, by how much, and in which
+//! rows most.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -19,11 +19,11 @@ use crate::sink::as_json;
 
 const ONE: &str = "one_";
 const OTHER: &str = "other_";
-/// Follows the name of an input that only the second model of a pair gets.
+/// Suffix for the name of an input that only the second model of a pair gets.
 const OF_OTHER: &str = " of the second version";
 /// Smaller differences are rounding, which depends on the batch size.
 const TOLERANCE: f64 = 1e-5;
-/// Most rows that are listed by name.
+/// Maximum number of rows that are listed by name.
 const NAMED_MAX: usize = 5;
 
 type Model = Arc<dyn RowModel>;
@@ -109,7 +109,8 @@ impl ModelPair {
                 absent_as: if ours.absent_as == theirs.absent_as {
                     ours.absent_as.clone()
                 } else {
-                    // The two share their tensors. Most models take a missing text for one that is left out.
+                    // The two models share their tensors. Most models treat a missing string like an omitted
+                    // one.
                     (ours.element != Element::Bytes).then_some(Substitute::Nothing)
                 },
                 categories,
@@ -193,10 +194,10 @@ impl RowModel for ModelPair {
     }
 }
 
-/// Differences between the answers of the models in [`ModelPair`].
+/// Differences between the predictions of the models in [`ModelPair`].
 #[derive(Debug, Default)]
 pub struct Differences {
-    /// Number of rows that both models answered.
+    /// Number of rows that both models scored.
     pub rows: u64,
     /// Differences of each output, by its name.
     pub outputs: BTreeMap<String, OutputDifferences>,

@@ -35,7 +35,7 @@ const CAUSES: [(&str, &str); 16] = [
     ("syntax error", "the SQL has a syntax error"),
 ];
 
-/// A failure that ends the whole run. Problems with a single row go to the [quarantine](crate::quarantine).
+/// A failure that ends the entire run. Problems with a single row go to the [quarantine](crate::quarantine).
 ///
 /// `Display` includes quotations, for the terminal. Use [`RowsError::reason`] for everything else.
 #[derive(Debug, thiserror::Error)]
@@ -65,7 +65,7 @@ pub enum RowsError {
         /// Message of the storage.
         reason: Reason,
     },
-    /// The destination is a table that lacks a column of the output.
+    /// The destination is a table that does not have a column of the output.
     #[error("{path}: the table has no column '{column}'; leave it out with --keep, or write elsewhere")]
     NoPlace { path: String, column: String },
     /// No file matches the address.
@@ -106,7 +106,7 @@ impl RowsError {
         }
     }
 
-    /// Keeps the description apart from what the message quotes.
+    /// Separates the description from the data that the message quotes.
     pub fn reason(&self) -> Reason {
         match self {
             Self::Unusable(reason) | Self::TooManyBadRows { said: reason } => reason.clone(),
@@ -173,7 +173,7 @@ fn quoting(otherwise: &str, message: String) -> Reason {
 }
 
 /// Whether another attempt may help, because a bucket, a disk or the network failed. Errors inside other
-/// errors count too. Missing, denied and damaged files would fail again.
+/// errors count too. Missing, denied and corrupt files would fail again.
 pub(crate) fn is_transient(error: &(dyn Error + 'static)) -> bool {
     let mut next = Some(error);
     while let Some(error) = next {

@@ -1,5 +1,5 @@
-//! Reads columns as features, to compare their distributions: as numbers, as words with their counts, or by
-//! measurements.
+//! Reads columns as features, to compare their distributions: as numbers, as categories with their counts, or
+//! by measurements.
 
 pub(crate) mod files;
 pub mod inputs;
@@ -26,7 +26,7 @@ use crate::source::{Selection, Source};
 
 /// Number of elements of a list that become features.
 const ELEMENTS_MAX: usize = 256;
-/// Most different words of a feature. A column with more holds names, such as ids, which are new in every
+/// Maximum number of categories of a feature. A column with more holds identifiers, which are new in every
 /// file.
 const WORDS_MAX: usize = 1_000;
 const LONG_TEXTS: &str = "(long texts)";
@@ -38,7 +38,7 @@ pub struct Feature {
     pub values: ColumnValues,
     /// Number of values that are missing or not finite.
     pub missing: u64,
-    /// Takes the place of `values` for texts, files and embeddings.
+    /// Replaces `values` for texts, files and embeddings.
     pub measured: Option<Measured>,
 }
 
@@ -62,7 +62,7 @@ pub struct FeatureSet {
     is_current: bool,
 }
 
-/// Reads rows that others are compared with. Only they can show that a column holds names, texts or embeddings.
+/// Reads the baseline rows. Only they determine whether a column holds identifiers, texts or embeddings.
 /// `paths` may have different columns.
 pub async fn read_baseline(paths: &[String], declared: &DeclaredColumns) -> Result<FeatureSet, RowsError> {
     let mut survey = Survey::default();
@@ -184,7 +184,7 @@ impl FeatureSet {
                 let word = match text {
                     _ if words.len() <= WORDS_MAX => text,
                     _ if !self.is_current => break,
-                    // No baseline names such a text.
+                    // No baseline has such a long string as a category.
                     _ if text.len() > CATEGORY_BYTES_MAX => LONG_TEXTS,
                     _ => text,
                 };
@@ -194,7 +194,7 @@ impl FeatureSet {
         Ok(())
     }
 
-    /// Draws the conclusions that need all rows of a baseline.
+    /// Makes the decisions that need all rows of a baseline.
     fn settle(&mut self) {
         self.by_name.values_mut().flat_map(|feature| &mut feature.measured).for_each(Measured::settle_files);
         let has_names = |values: &ColumnValues| matches!(values, ColumnValues::Categories(words) if words.len() > WORDS_MAX);

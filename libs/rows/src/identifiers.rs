@@ -1,6 +1,6 @@
 //! Names that Avro and Protobuf accept: letters, digits and underscores. Pure.
 
-/// Replaces all characters that such names lack.
+/// Replaces all characters that are not allowed in such names.
 pub(crate) fn identifier(name: &str) -> String {
     let allowed = |letter: char| if letter.is_ascii_alphanumeric() { letter } else { '_' };
     let name: String = name.chars().map(allowed).collect();

@@ -1,4 +1,4 @@
-//! Reads rows from files, scores them with a model, and writes the answers to files.
+//! Reads rows from files, scores them with a model, and writes the predictions to files.
 //!
 //! ```text
 //! source ──► record batches ──► columns to tensors ──► the model ──► tensors to columns ──► sink

@@ -1,4 +1,4 @@
-//! Memory that sorting and joining may use before they continue in files.
+//! Memory that sorting and joining may use before they spill to disk.
 
 use std::sync::OnceLock;
 

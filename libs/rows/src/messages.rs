@@ -1,4 +1,4 @@
-//! Finds the row in a message that is a JSON object, and writes the model's answer as such an object.
+//! Finds the row in a message that is a JSON object, and writes the model's prediction as such an object.
 
 mod output;
 
@@ -36,7 +36,8 @@ pub fn row<'a>(message: &'a [u8], path: &str) -> Result<Option<&'a [u8]>, String
     Ok(Some(part))
 }
 
-/// The text with which an answer repeats a value. Python writes NaN and Infinity, which JSON lacks.
+/// The JSON with which a value is copied to the output. Python writes NaN and Infinity, which JSON does not
+/// support.
 #[inline]
 pub fn kept_text(value: Json<'_>) -> Cow<'_, str> {
     let text = value.text();

@@ -20,8 +20,8 @@ pub struct ColumnSpec {
     pub optional: bool,
     /// The model never reads this optional input, so no column is converted for it.
     pub is_ignored: bool,
-    /// The input takes missing values whatever its type. A missing text is then `MISSING_TEXT`, and integers or
-    /// booleans are sent as FP64 if they have gaps or fractions.
+    /// The input takes missing values whatever its type. A missing text is then `MISSING_TEXT`, and integers
+    /// or booleans are sent as FP64 if they have missing values or fractions.
     pub takes_gaps: bool,
     /// For a matrix, the names of its columns; empty if the model has none for them.
     pub column_names: Vec<String>,
@@ -74,7 +74,7 @@ pub struct Tensor {
     pub classes: Option<Arc<[String]>>,
 }
 
-/// Reasons why a run returned no answer.
+/// Reasons why a run returned no prediction.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RunFailure {
     /// The model refuses these rows, but may accept others.
@@ -92,15 +92,16 @@ pub trait RowModel: Send + Sync + 'static {
     /// Outputs, in the order of the model.
     fn outputs(&self) -> &[ColumnSpec];
 
-    /// Whether one run may take many rows, and answers each as if it were alone.
+    /// Whether one run may take many rows, and scores each as if it were alone.
     fn takes_many_rows(&self) -> bool;
 
-    /// Most rows in one run, if it may take many.
+    /// Maximum number of rows in one run, if it may take many.
     fn rows_max(&self) -> usize {
         usize::MAX
     }
 
-    /// Whether an output with several values is always written as a list, also beside a column for each class.
+    /// Whether an output with several values is always written as a list, even in addition to a column for
+    /// each class.
     fn keeps_lists(&self) -> bool {
         false
     }

@@ -48,7 +48,7 @@ impl DecimalMark {
     }
 }
 
-/// Whether the digits stand in groups of three, or with commas in the Indian way, as in `12,34,567`.
+/// Whether the digits are in groups of three, or with commas in the Indian way, as in `12,34,567`.
 fn is_grouped(whole: &str, separator: char) -> bool {
     let groups: Vec<&str> = whole.split(separator).collect();
     let [first, middle @ .., last] = &groups[..] else { return false };
@@ -99,7 +99,8 @@ impl NumberFormat {
         plain.map_or(Cow::Borrowed(text), Cow::Owned)
     }
 
-    /// Also keeps other texts from being parsed as numbers: among decimal commas, `1.5` is not one and a half.
+    /// Also keeps other strings from being parsed as numbers: among decimal commas, `1.5` is not one and a
+    /// half.
     pub(crate) fn for_parsing(self, text: &str) -> Cow<'_, str> {
         match self.for_output(text) {
             Cow::Borrowed(text)

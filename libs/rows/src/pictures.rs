@@ -15,7 +15,7 @@ use zune_core::options::DecoderOptions;
 const PIXELS_MAX: usize = 50_000_000;
 /// The longer side of a thumbnail.
 const SIDE_MAX: usize = 256;
-/// A pixel of a thumbnail is the mean of at most this many by this many of the image.
+/// The number of samples per axis, at most, whose mean is one pixel of a thumbnail.
 const SAMPLES_MAX: usize = 4;
 
 /// A decoded image may take hundreds of megabytes.
@@ -25,7 +25,7 @@ static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 type Size = (usize, usize);
 
 pub(crate) struct Picture {
-    /// That of the image.
+    /// The size of the original image.
     pub size: Size,
     thumbnail_size: Size,
     /// Red, green and blue, on white where the image is transparent.

@@ -1,4 +1,4 @@
-//! Prints rows as a table for people, and shortens long values.
+//! Prints rows as a human-readable table, and shortens long values.
 
 use std::sync::Arc;
 

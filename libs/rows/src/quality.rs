@@ -24,16 +24,16 @@ use crate::model::{MapOutputs, RowModel, Tensor};
 use crate::scoring::RowReceiver;
 use crate::typing::is_missing;
 
-/// Most rows with a label, because the score of each is kept.
+/// Maximum number of rows with a label, because the score of each is kept.
 const ROWS_MAX: u64 = 10_000_000;
-/// Most different labels that are told apart.
+/// Maximum number of distinct labels that are tracked.
 const LABELS_MAX: usize = 1_000;
 
 /// The value of a measure.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Measurement {
     pub value: f64,
-    /// Remarks on how the outputs were read, such as that a score is not a probability.
+    /// Notes on how the outputs were read, such as that a score is not a probability.
     pub notes: Vec<String>,
 }
 
@@ -65,14 +65,15 @@ fn one_column_per_output(model: Arc<dyn RowModel>, classes: ClassNames) -> Arc<d
     }))
 }
 
-/// Collects predictions beside the truth. The truth is the first column of a batch, and the outputs are the last.
+/// Collects predictions together with their labels. The label is the first column of a batch, and the outputs
+/// are the last.
 #[derive(Debug, Default)]
 pub struct ScoreCollector {
     /// Number of rows with a label.
     pub rows: u64,
     /// Number of rows without one, which are skipped.
     pub unlabelled: u64,
-    /// The words that were taken for a missing label, such as `None`.
+    /// The words that were treated as a missing label, such as `None`.
     pub skipped_words: BTreeSet<String>,
     outputs: MeasuredOutputs,
     output_names: Vec<String>,
@@ -82,10 +83,10 @@ pub struct ScoreCollector {
     /// Different labels, at most [`LABELS_MAX`].
     labels: IndexSet<String>,
     table: Vec<LabelledRow>,
-    /// Different predicted classes, at most as many, and the number of rows whose class is right.
+    /// Different predicted classes, with the same limit, and the number of rows whose class is right.
     predicted: IndexSet<String>,
     right: u64,
-    /// The predicted classes as the model has written them, at most as many.
+    /// The predicted classes as the model has written them, with the same limit.
     written: BTreeSet<String>,
     /// Scores and numbers are the predicted classes if the model has no floating-point output.
     scores: Scores,
@@ -207,7 +208,7 @@ impl ScoreCollector {
     }
 }
 
-/// Writes equal labels alike: `1`, `1.0` and `true` are the same.
+/// Normalizes a label: `1`, `1.0` and `true` are the same.
 fn plain(label: &str) -> String {
     match label.trim() {
         "true" | "True" => "1".to_owned(),
@@ -224,7 +225,7 @@ fn have_equal_numbers<'a>(classes: impl Iterator<Item = &'a str>) -> bool {
     BTreeSet::from_iter(numbers.iter().copied().map(plain)).len() < numbers.len()
 }
 
-/// Compares numbers by their value, and other labels as texts.
+/// Compares numbers by their value, and other labels as strings.
 fn by_value(one: &str, other: &str) -> Ordering {
     match (one.parse::<f64>(), other.parse::<f64>()) {
         (Ok(one), Ok(other)) => one.total_cmp(&other),

@@ -69,7 +69,7 @@ impl RowWarnings {
         self.short_rows.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts values such as `?` that were taken for missing numbers.
+    /// Counts values such as `?` that were treated as missing numbers.
     pub(crate) fn missing(&self, values: usize) {
         self.missing.fetch_add(values as u64, Ordering::Relaxed);
     }
@@ -124,7 +124,7 @@ pub struct Quarantine {
 #[derive(Default)]
 struct Taken {
     count: u64,
-    /// Position of the first bad row, and what is said of it.
+    /// Position of the first bad row, and its error message.
     first: Option<(RowOrigin, String)>,
     file: Option<BufWriter<NamedTempFile>>,
     is_discarded: bool,
@@ -214,7 +214,7 @@ impl Quarantine {
         Ok(())
     }
 
-    /// Deletes the collected rows and refuses further ones, because the run was given up.
+    /// Deletes the collected rows and refuses further ones, because the run was aborted.
     pub fn discard(&self) {
         let mut taken = self.taken.lock();
         taken.file = None;
@@ -242,7 +242,7 @@ impl Quarantine {
     }
 }
 
-/// A temporary file beside `path`, which is deleted on drop unless it is renamed.
+/// A temporary file next to `path`, which is deleted on drop unless it is renamed.
 pub(crate) fn beside(path: &Path) -> std::io::Result<NamedTempFile> {
     let folder =
         path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));

@@ -15,7 +15,7 @@ use crate::mapping::UsedColumn;
 use crate::quarantine::{Quarantine, values_of};
 use crate::source::{Selection, Source};
 
-/// Most rows that are returned. All rows are searched for missing values.
+/// Maximum number of rows that are returned. All rows are searched for missing values.
 const ROWS_MAX: usize = 256;
 
 /// Returns a list with an object for each column: `name`, `type`, `has_gaps`, the number of `rows`, the first `values`, the same values as
@@ -72,7 +72,8 @@ fn declared_dtypes(path: &Path) -> Option<HashMap<String, String>> {
     let file = ParquetRecordBatchReaderBuilder::try_new(File::open(path).ok()?).ok()?;
     let mut dtypes: HashMap<String, String> =
         file.schema().fields().iter().map(|field| (field.name().clone(), dtype(field.data_type()))).collect();
-    // Only the notes of pandas tell its nullable types, such as `Float32` and `float[pyarrow]`, from those of numpy.
+    // Only pandas' metadata distinguishes its nullable types, such as `Float32` and `float[pyarrow]`, from
+    // those of numpy.
     let notes = file.metadata().file_metadata().key_value_metadata().into_iter().flatten();
     let of_pandas = notes.filter(|note| note.key == "pandas").find_map(|note| note.value.as_deref());
     let of_pandas: Value = of_pandas.and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default();

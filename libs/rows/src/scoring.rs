@@ -1,4 +1,4 @@
-//! Scores rows with a model. Several batches run at the same time, and the answers keep the order of the
+//! Scores rows with a model. Several batches run at the same time, and the predictions keep the order of the
 //! rows.
 //!
 //! ```text
@@ -49,14 +49,14 @@ pub struct RowScorer {
 /// Reasons why the rows of a request were not scored.
 pub(crate) enum RequestFailure {
     Refused(String),
-    /// Its rows cannot share their tensors.
+    /// The request's rows cannot share their tensors.
     Ragged,
 }
 
 /// Receives the scored rows in their order.
 #[allow(async_fn_in_trait)]
 pub trait RowReceiver {
-    /// Receives a batch with the copied columns and the answers.
+    /// Receives a batch with the copied columns and the predictions.
     async fn receive(&mut self, rows: RecordBatch) -> Result<(), RowsError>;
 }
 
@@ -90,7 +90,7 @@ pub async fn score(
             is_empty = false;
         }
     }
-    // If a task has panicked, the rows have not come to their end.
+    // If a task has panicked, not all rows were processed.
     while let Some(ended) = tasks.join_next().await {
         ended.map_err(RowsError::unusable)?;
     }
@@ -103,7 +103,7 @@ pub async fn score(
 
 type Answered = Result<Option<RecordBatch>, RowsError>;
 
-/// Sends the answers to the batches in their order.
+/// Sends the predictions for the batches in their order.
 async fn answer_all(
     scorer: Arc<RowScorer>,
     threads: usize,
@@ -241,14 +241,14 @@ impl RowScorer {
         answers.beside(kept).map(Some)
     }
 
-    /// Scores the rows of one request in a single run, and returns the answers alone. Blocks the thread.
+    /// Scores the rows of one request in a single run, and returns the predictions alone. Blocks the thread.
     pub(crate) fn answer_request(
         &self,
         rows: &RecordBatch,
     ) -> Result<Result<RecordBatch, RequestFailure>, RowsError> {
         let count = rows.num_rows();
         let refused = |reason| Ok(Err(RequestFailure::Refused(reason)));
-        // If the inputs of a request differ in length, the log has each of them whole in a single row.
+        // If the inputs of a request differ in length, the log has each complete input in a single row.
         let is_whole = |(input, feed): (&ColumnSpec, &InputColumns)| {
             let column = feed.columns().first().and_then(|name| rows.column_by_name(name));
             count == 1
@@ -284,7 +284,7 @@ impl RowScorer {
         if converted.iter().any(|values| values.alike_from(0, count) < count) {
             return Ok(Err(RequestFailure::Ragged));
         }
-        // The log repeats a value of the whole request in each row.
+        // The log repeats a value of the entire request in each row.
         let tensor = |values: &InputValues<'_>| {
             let mut first = values.tensor(0..1);
             if inputs.iter().zip(&are_whole).any(|(input, is_whole)| *is_whole && input.name == first.name) {
@@ -361,7 +361,7 @@ fn depth(data_type: &DataType) -> usize {
     if let DataType::List(element) = data_type { 1 + depth(element.data_type()) } else { 0 }
 }
 
-/// Repeats an output that belongs to a whole request, unless the copies would be too large.
+/// Repeats an output that belongs to an entire request, unless the copies would be too large.
 fn for_each_row(output: Tensor, rows: usize) -> Tensor {
     if rows == 1 || output.shape.first() == Some(&(rows as i64)) || output.raw.len() * rows > RUN_BYTES_MAX {
         return output;
@@ -370,7 +370,7 @@ fn for_each_row(output: Tensor, rows: usize) -> Tensor {
     Tensor { shape: [&[rows as i64], axes].concat(), raw: output.raw.repeat(rows).into(), ..output }
 }
 
-/// Collects the answers of several runs.
+/// Collects the predictions of several runs.
 struct Answers<'a> {
     kept: &'a [String],
     lists: Vec<String>,
@@ -425,8 +425,8 @@ mod tests {
     use crate::model::Element;
     use crate::source::{BATCH_ROWS, Selection};
 
-    /// Doubles numbers, and refuses rows with negative ones. The first row is answered only after the first
-    /// of the second batch.
+    /// Doubles numbers, and refuses rows with negative ones. The first row is scored only after the first of
+    /// the second batch.
     struct Doubles {
         specs: [ColumnSpec; 1],
         second_has_run: (std::sync::mpsc::Sender<()>, Mutex<std::sync::mpsc::Receiver<()>>),

@@ -17,7 +17,7 @@ use crate::source::{Selection, Source};
 
 pub struct TableRequest {
     pub tensors: Vec<Tensor>,
-    /// Set if the texts are cells of a CSV file or a workbook.
+    /// Set if the strings are cells of a CSV file or a workbook.
     pub cells: Option<Cells>,
 }
 

@@ -162,8 +162,8 @@ fn store_with(url: &Url, options: &[(String, String)]) -> Result<Arc<dyn ObjectS
     })
 }
 
-/// A bucket may be away for a minute, for example while its server restarts. So the retries are limited by
-/// time, not by number.
+/// A bucket may be unavailable for a minute, for example while its server restarts. So the retries are
+/// limited by time, not by number.
 fn retries() -> RetryConfig {
     let backoff = BackoffConfig {
         init_backoff: Duration::from_millis(200),
@@ -306,7 +306,7 @@ impl Folder {
         Ok(Self { name, url, store, local: Some(path.to_owned()) })
     }
 
-    /// Like [`Self::open`], but `None` in place of a new local folder.
+    /// Like [`Self::open`], but `None` instead of a new local folder.
     pub(crate) fn existing(address: &str) -> Result<Option<Self>, RowsError> {
         (is_in_bucket(address) || Path::new(address).is_dir()).then(|| Self::open(address)).transpose()
     }
@@ -330,7 +330,7 @@ impl Folder {
         RowsError::storage(format!("{}/{name}", self.name), error.to_string())
     }
 
-    /// A temporary file for the content of `name`. On a local disk it is beside its final path, so that a
+    /// A temporary file for the content of `name`. On a local disk it is next to its final path, so that a
     /// later run can remove it if the process is killed.
     pub(crate) fn temp_file(&self, name: &str) -> Result<NamedTempFile, RowsError> {
         let file = match &self.local {
@@ -458,7 +458,7 @@ impl Folder {
         Ok(names)
     }
 
-    /// Files that readers of the folder would take for rows.
+    /// Files that readers of the folder would treat as data.
     pub(crate) async fn answers(&self) -> Result<Vec<String>, RowsError> {
         let found = self.store.list_with_delimiter(None).await.map_err(|error| self.wrong("", &error))?;
         let names = found.objects.into_iter().map(|found| found.location.to_string());

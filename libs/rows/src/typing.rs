@@ -1,4 +1,4 @@
-//! Recognises the type of a column of texts, and parses its values.
+//! Recognises the type of a column of strings, and parses its values.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use datafusion::arrow::datatypes::DataType;
 use starling_tensors::decimals::short_decimal;
 pub(crate) use starling_tensors::table_cells::is_missing_number;
 
-/// Number of digits of the largest whole number.
+/// Number of digits of the largest integer.
 const DIGITS_OF_WHOLE: usize = 19;
 
 /// Types from narrow to wide. A value that fits one type also fits the wider ones, except for flags among
@@ -126,7 +126,7 @@ pub(crate) fn typed(column: &StringArray, kind: ColumnType) -> (ArrayRef, Vec<(u
 /// Whether the text is a missing value in pandas, R, spreadsheets or databases. Columns of text are not
 /// checked: `NA` may also be a country.
 pub(crate) fn is_missing(text: &str) -> bool {
-    // Most values are numbers, which this tells at once.
+    // Most values are numbers, which this check detects quickly.
     let is_number = text.as_bytes().first().is_some_and(|byte| byte.is_ascii_digit() || *byte == b'-');
     !is_number && starling_tensors::missing::is_word_for_missing(text)
 }

@@ -1,4 +1,4 @@
-//! Writes texts that are numbers or flags as JSON values, with all the digits that the file has.
+//! Writes strings that are numbers or flags as JSON values, with all the digits that the file has.
 
 use datafusion::arrow::array::{Array, AsArray, StringArray};
 use datafusion::arrow::datatypes::FieldRef;

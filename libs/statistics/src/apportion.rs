@@ -1,4 +1,4 @@
-//! Converts real weights to whole parts by largest remainder (Hamilton's method). From the same weights,
+//! Converts real weights to integer parts by largest remainder (Hamilton's method). From the same weights,
 //! every node computes the same number of buckets for each arm.
 
 use thiserror::Error;

@@ -1,4 +1,4 @@
-//! The area under the ROC curve: how well scores tell two classes apart.
+//! The area under the ROC curve: how well scores separate two classes.
 
 /// Returns the probability that a row of the class has a higher score than one that is not. Equal scores count half.
 /// `scored` has the score of each row, and whether it is of the class. `None` unless there are rows of both kinds.

@@ -24,11 +24,12 @@ const CATEGORIES_APART: f64 = 0.1;
 const KS_DISTANCE_THRESHOLD: f64 = 0.05;
 /// The distance from which the mean vectors of embeddings have drifted.
 const MEANS_APART: f64 = 0.03;
-/// A column with at most this many distinct numbers is treated as words.
+/// A column with at most this many distinct numbers is treated as categorical.
 const WORDS_MAX: usize = 5;
-/// An alarm is reported only if chance alone would raise it less than once in this many looks.
+/// An alarm is reported only if chance alone would raise it less than once in this many evaluations.
 const LOOKS_PER_FALSE_ALARM: f64 = 1_000.0;
-/// Words with a smaller expected count are counted together, since they say little on their own.
+/// Categories with a smaller expected count are counted together, since they carry little evidence on their
+/// own.
 const EXPECTED_MIN: f64 = 5.0;
 /// Largest number of pairs for which the exact distribution of the Kolmogorov–Smirnov statistic is computed.
 const PAIRS_MAX: usize = 20_000_000;
@@ -56,9 +57,9 @@ pub enum DriftMethod {
     KolmogorovSmirnov,
     /// That distance itself. It depends only on the order of the values.
     KolmogorovSmirnovDistance,
-    /// Tests whether both columns are drawn from the same words.
+    /// Tests whether both columns have the same distribution of categories.
     ChiSquared,
-    /// Jensen–Shannon distance between the shares of words, with the natural logarithm.
+    /// Jensen–Shannon distance between the shares of categories, with the natural logarithm.
     JensenShannon,
     /// The distance between two mean vectors, as a share of the reference's spread.
     MeanDistance,
@@ -215,8 +216,8 @@ fn jensen_shannon(reference: &BTreeMap<String, u64>, current: &BTreeMap<String, 
     divergence.sum::<f64>().max(0.0).sqrt()
 }
 
-/// P-value for the hypothesis that both columns are drawn from the same words. Words that hardly occur twice
-/// are counted together, so that new unique names are no difference.
+/// P-value for the hypothesis that both columns have the same distribution of categories. Categories that
+/// hardly occur twice are counted together, so that new unique names are no difference.
 fn homogeneity(
     reference: &BTreeMap<String, u64>,
     current: &BTreeMap<String, u64>,
@@ -241,7 +242,7 @@ fn homogeneity(
         let distance = (one - expected).powi(2);
         distance / expected + distance / expected_other
     };
-    // One of the columns contains none of the frequent words.
+    // One of the columns contains none of the frequent categories.
     if total.0 == 0.0 || total.1 == 0.0 {
         return Ok(0.0);
     }
@@ -295,7 +296,7 @@ mod tests {
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             (seed >> 11) as f64 / (1_u64 << 53) as f64
         };
-        // The columns hold skewed numbers, words of which some are rare, and names that occur once.
+        // The columns hold skewed numbers, categories of which some are rare, and names that occur once.
         let mut drawn = |rows: usize, shift: f64| {
             let mut of = |map: &dyn Fn(f64) -> f64| (0..rows).map(|_| map(random())).collect::<Vec<_>>();
             let numbers = of(&|drawn| shift - (1.0 - drawn).ln());

@@ -1,4 +1,4 @@
-//! Errors of the inference. Each one names the wrong number, its value, and the valid range.
+//! Errors of the inference. Each one names the invalid number, its value, and the valid range.
 
 use thiserror::Error;
 

@@ -15,7 +15,7 @@ impl Alpha {
     /// 0.1 %, the usual level for sample-ratio checks, which stop an experiment.
     pub const ONE_IN_A_THOUSAND: Self = Self(0.001);
 
-    /// Returns an error unless the level lies strictly between 0 and 1.
+    /// Returns an error unless the level is strictly between 0 and 1.
     pub fn new(level: f64) -> Result<Self, InferenceError> {
         if level > 0.0 && level < 1.0 {
             Ok(Self(level))
@@ -48,7 +48,7 @@ impl Alpha {
 pub struct Probability(f64);
 
 impl Probability {
-    /// Returns an error unless the number lies between 0 and 1, both included.
+    /// Returns an error unless the number is between 0 and 1, both included.
     pub fn new(probability: f64) -> Result<Self, InferenceError> {
         if (0.0..=1.0).contains(&probability) {
             Ok(Self(probability))

@@ -54,7 +54,7 @@ struct End {
     value: f64,
 }
 
-/// Zero of the straight line between the ends, or the middle if that zero does not lie strictly between them.
+/// Zero of the straight line between the ends, or the middle if that zero is not strictly between them.
 fn false_position(below: &End, above: &End, middle: f64) -> f64 {
     let from = below.at.min(above.at);
     let to = below.at.max(above.at);

@@ -4,9 +4,9 @@
 //! All checks are made per stratum: the counts of each stratum are compared with its own weights. Counts are
 //! distinct units (or buckets), never requests.
 //!
-//! - [`SequentialSampleRatio`]: valid at every look. Lindon & Malek, NeurIPS 2022, arXiv:2011.03567. If it
-//!   counts errors instead of units, it tests whether an arm has more errors than its share of the traffic.
-//!   It needs only two integers per arm, and works for any number of errors.
+//! - [`SequentialSampleRatio`]: valid at every evaluation. Lindon & Malek, NeurIPS 2022, arXiv:2011.03567. If
+//!   it counts errors instead of units, it tests whether an arm has more errors than its share of the
+//!   traffic. It needs only two integers per arm, and works for any number of errors.
 //! - [`leaks`]: an arm with a weight of 0 that got units proves a defect.
 
 use crate::confidence::RunningPValue;
@@ -86,7 +86,7 @@ pub fn leaks(strata: &[StratumCounts]) -> Vec<Leak> {
     leaks
 }
 
-/// The test that is valid at every look. It compares a Dirichlet prior around the weights, worth
+/// The test that is valid at every evaluation. It compares a Dirichlet prior around the weights, worth
 /// `concentration` imagined units, with the weights themselves. The evidence depends only on cumulative
 /// counts. The evidence of several strata is multiplied.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -123,7 +123,8 @@ impl SequentialSampleRatio {
         log
     }
 
-    /// Smallest p-value of all looks, including this one. `before` is the result of the previous look.
+    /// Smallest p-value of all evaluations, including this one. `before` is the result of the previous
+    /// evaluation.
     #[must_use]
     pub fn evaluate(&self, strata: &[StratumCounts], before: RunningPValue) -> RunningPValue {
         before.after((-self.log_evidence(strata)).exp())

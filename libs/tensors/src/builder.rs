@@ -58,9 +58,9 @@ pub enum ValueError {
     /// For example, a string where a number is expected.
     WrongKind,
     OutOfRange,
-    /// A number that is not whole, for a type of integers.
+    /// A number with a fraction, for an integer type.
     Fraction,
-    /// A whole number that FP64 may have rounded.
+    /// An integer that FP64 may have rounded.
     Inexact,
     /// A string of 4 GiB or more.
     TooLong,
@@ -69,7 +69,7 @@ pub enum ValueError {
 /// The elements of a tensor, row-major and little-endian.
 #[derive(Debug, PartialEq)]
 pub struct Contents {
-    /// The type that was asked for, or FP64 if that type cannot hold the nulls and fractions.
+    /// The requested type, or FP64 if that type cannot hold the nulls and fractions.
     pub data_type: DataType,
     pub raw: Vec<u8>,
     /// Positions of the nulls that `raw` does not show as NaN.

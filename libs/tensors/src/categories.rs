@@ -5,8 +5,8 @@ use serde::Deserialize;
 
 use crate::missing::{MISSING_TEXT, is_word_for_missing};
 
-/// Parameter of a BYTES input whose elements are cells of a CSV file or a workbook. The version that answers matches
-/// them with its categories. Its value is true, or [`OF_WORKBOOK`].
+/// Parameter of a BYTES input whose elements are cells of a CSV file or a workbook. The serving version
+/// matches them with its categories. Its value is true, or [`OF_WORKBOOK`].
 pub const CELLS_PARAMETER: &str = "starling_cells";
 pub const OF_WORKBOOK: &str = "workbook";
 
@@ -83,13 +83,14 @@ impl<'a> FromIterator<&'a [u8]> for KnownCategories {
 }
 
 impl KnownCategories {
-    /// Whether an element is neither a category nor a gap. An empty string counts as a gap.
+    /// Whether an element is neither a category nor a missing value. An empty string counts as a missing
+    /// value.
     pub fn is_unknown(&self, element: &[u8]) -> bool {
         !(self.exact.contains(element) || element.is_empty() || element == MISSING_TEXT)
     }
 
-    /// Returns the element that a cell stands for. Readers of text files disagree about the spaces around a cell, and
-    /// about words such as `NA`, so only the categories show how the training data was read.
+    /// Returns the element that a cell represents. Readers of text files disagree about the spaces around a
+    /// cell, and about words such as `NA`, so only the categories show how the training data was read.
     pub fn resolve<'a>(&'a self, cell: &'a [u8], cells: Cells, takes_gaps: bool) -> &'a [u8] {
         if !self.is_unknown(cell) {
             return cell;

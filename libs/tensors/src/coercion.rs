@@ -24,7 +24,7 @@ pub(crate) enum Nulls {
 
 pub const VALUES: Coercion = Coercion { keeps_fractions: false, overflows: false, nulls: Nulls::Widen };
 
-/// Rows of plain JSON have no types, so the version that answers decides whether it takes fractions for integers.
+/// Rows of plain JSON have no types, so the serving version decides whether it takes fractions for integers.
 pub const ROWS: Coercion = Coercion { keeps_fractions: true, ..VALUES };
 
 /// Pass-through fields and lookup keys, whose type is chosen to fit their values.

@@ -5,8 +5,8 @@ const EXACT_DIGITS: usize = 15;
 const POWERS_OF_TEN: [f64; EXACT_DIGITS] =
     [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14];
 
-/// The nearest FP64 of a number such as `-12.5`. `None` if it is longer than 15 bytes after its sign, has an exponent, or
-/// is no number.
+/// The nearest FP64 of a number such as `-12.5`. `None` if it is longer than 15 bytes after its sign, has an
+/// exponent, or is not a number.
 #[inline(always)]
 pub fn short_decimal(text: &[u8]) -> Option<f64> {
     leading_decimal(text).filter(|(_, end)| *end == text.len()).map(|(number, _)| number)

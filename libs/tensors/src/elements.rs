@@ -1,4 +1,4 @@
-//! Reads single elements of raw contents, as numbers or as text for people.
+//! Reads single elements of raw contents, as numbers or as human-readable text.
 
 use std::borrow::Cow;
 
@@ -7,7 +7,7 @@ use half::{bf16, f16};
 use super::bytes_elements::{self, LENGTH_BYTES};
 use crate::{DataType, Scalar};
 
-/// Most bytes of a text that a message shows.
+/// Maximum number of bytes of a text that a message shows.
 const SHOWN_BYTES_MAX: usize = 64;
 
 pub struct Elements<'a> {
@@ -56,7 +56,7 @@ impl<'a> Elements<'a> {
     }
 }
 
-/// Number of elements in raw contents; `None` if the last one is cut off.
+/// Number of elements in raw contents; `None` if the last one is truncated.
 pub fn count(data_type: DataType, raw: &[u8]) -> Option<usize> {
     match data_type.element_bytes() {
         Some(size) => raw.len().is_multiple_of(size).then_some(raw.len() / size),
@@ -112,7 +112,8 @@ pub fn integer(data_type: DataType, element: &[u8]) -> Option<i128> {
     Some(i128::from_le_bytes(wide))
 }
 
-/// A number or a boolean as people write it, and a BYTES element as it is. The inference log hashes these texts.
+/// A number or a boolean as users write it, and a BYTES element as it is. The inference log hashes these
+/// strings.
 pub fn text(data_type: DataType, element: &[u8]) -> Cow<'_, [u8]> {
     Cow::Owned(String::into_bytes(match read(data_type, element) {
         Scalar::Float(number) if data_type == DataType::Fp64 => number.to_string(),
@@ -123,7 +124,7 @@ pub fn text(data_type: DataType, element: &[u8]) -> Cow<'_, [u8]> {
     }))
 }
 
-/// Formats an element for messages. Long texts are cut.
+/// Formats an element for messages. Long strings are truncated.
 pub fn show(data_type: DataType, element: &[u8]) -> String {
     match read(data_type, element) {
         Scalar::Bytes(bytes) => {

@@ -1,5 +1,5 @@
-//! Collects the values of one input as the raw contents of a tensor. The signature gives the type. Errors say what
-//! was expected and never repeat a value.
+//! Collects the values of one input as the raw contents of a tensor. The signature gives the type. Errors
+//! describe what was expected and never repeat a value.
 
 use std::borrow::Cow;
 
@@ -33,9 +33,9 @@ pub enum ColumnError {
     TooLong,
 }
 
-/// Most axes of a value for an input whose signature has no shape.
+/// Maximum number of axes of a value for an input whose signature has no shape.
 const AXES_MAX: usize = 16;
-/// Stands for the length of a list that has not ended yet.
+/// Represents the length of a list that has not ended yet.
 const UNKNOWN_LENGTH: i64 = -1;
 
 pub struct JsonColumn<'s> {
@@ -50,10 +50,10 @@ pub struct JsonColumn<'s> {
     row_shape: Vec<i64>,
     /// Number of lists around each element of a row's value; `None` before the first element.
     element_depth: Option<usize>,
-    /// For an input that takes a flat list of any length: the length in each row so far, or `None` for a gap. Empty
-    /// once a row has a single value.
+    /// For an input that takes a flat list of any length: the length in each row so far, or `None` for a
+    /// missing value. Empty once a row has a single value.
     lengths: Vec<Option<usize>>,
-    /// Whether some value came as `{"b64": …}`.
+    /// Whether some value was sent as `{"b64": …}`.
     pub has_bytes: bool,
     /// The first row with a null that the input's type cannot hold, counted from 1; 0 if there is none.
     pub first_null_row: usize,
@@ -123,7 +123,7 @@ impl<'s> JsonColumn<'s> {
         Ok(())
     }
 
-    /// Adds the next element of a list that is the whole tensor. Its shape is checked at the end.
+    /// Adds the next element of a list that is the entire tensor. Its shape is checked at the end.
     #[inline(always)]
     pub fn push_slice<'j>(&mut self, value: impl Into<Cell<'j>>) -> Result<(), ColumnError> {
         self.takes_lists_of_one = true;
@@ -142,14 +142,14 @@ impl<'s> JsonColumn<'s> {
             return false;
         }
         self.rows += 1;
-        // NaN must not take the place of the default that a model has for an optional input.
+        // NaN must not replace the default that a model has for an optional input.
         if self.first_null_row == 0 && (replaces_default || !self.builder.nulls.is_empty()) {
             self.first_null_row = self.rows;
         }
         true
     }
 
-    /// Whether each row so far is a list of any length, or a gap.
+    /// Whether each row so far is a list of any length, or a missing value.
     fn has_lists(&self) -> bool {
         self.expected == [-1, -1] && self.lengths.len() == self.rows
     }
@@ -178,7 +178,7 @@ impl<'s> JsonColumn<'s> {
         Ok(())
     }
 
-    /// If no row had a list, its gaps are those of single values.
+    /// If no row had a list, its missing values are those of single values.
     fn push_value_gaps(&mut self) {
         if self.lengths.iter().all(Option::is_none) {
             let gaps = std::mem::take(&mut self.lengths).len();
@@ -235,7 +235,7 @@ impl<'s> JsonColumn<'s> {
         }
     }
 
-    /// Call it after the last row.
+    /// Call this after the last row.
     pub fn end(&mut self) {
         self.push_value_gaps();
     }
@@ -417,7 +417,7 @@ pub fn base64_bytes(object: Json<'_>) -> Result<Option<Vec<u8>>, ColumnError> {
     (key == "b64").then(|| decode().ok_or(ColumnError::NotBase64)).transpose()
 }
 
-/// Reads a number such as `17.0`, as pandas writes the integers of a column with gaps.
+/// Reads a number such as `17.0`, as pandas writes the integers of a column with missing values.
 pub fn whole_with_point(value: Json<'_>) -> Option<i64> {
     let number: f64 = value.text().parse().ok()?;
     if value.is_integer() {

@@ -28,7 +28,7 @@ pub enum Record<'r, 'a> {
     Other(Json<'a>),
 }
 
-/// [`Json::parse`] says what is wrong, and where.
+/// [`Json::parse`] reports the error and its position.
 #[derive(Debug, thiserror::Error)]
 #[error("the body is not JSON")]
 pub struct Malformed;

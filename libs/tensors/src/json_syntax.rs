@@ -1,7 +1,7 @@
 //! Finds where the tokens of a JSON text end, and checks its syntax. Eight bytes are compared at once, so the length of
 //! a number or a name costs no mispredicted branch.
 
-/// Multiplying a byte by this repeats it in all eight places.
+/// Multiplying a byte by this repeats it in all eight bytes.
 const EACH: u64 = 0x0101_0101_0101_0101;
 const WORDS: [&[u8]; 6] = [b"null", b"true", b"false", b"NaN", b"Infinity", b"-Infinity"];
 
@@ -95,7 +95,7 @@ pub(crate) fn checked_scalar_end(json: &[u8], at: usize) -> Option<usize> {
     (number_end(json, at).is_some_and(|own| own >= end) || WORDS.contains(&&json[at..end])).then_some(end)
 }
 
-/// The next byte that is no white space, and its position.
+/// The next byte that is not white space, and its position.
 #[inline(always)]
 pub(crate) fn next_token(json: &[u8], mut at: usize) -> Option<(u8, usize)> {
     loop {

@@ -49,7 +49,7 @@ impl<'a> Json<'a> {
     pub fn parse(body: &'a [u8]) -> Result<Self, SyntaxError> {
         let text = body_text(body)?;
         if !json_syntax::is_well_formed(text.as_bytes()) {
-            // serde_json says what is wrong.
+            // serde_json produces the error message.
             python_json::from_slice::<IgnoredAny>(text.as_bytes())?;
         }
         Ok(Self(text.trim_ascii()))
@@ -77,7 +77,7 @@ impl<'a> Json<'a> {
         }
     }
 
-    /// `None` if the value is no string, or has half of a surrogate pair.
+    /// `None` if the value is not a string, or has half of a surrogate pair.
     #[inline]
     pub fn as_str(self) -> Option<Cow<'a, str>> {
         let inner = self.0.strip_prefix('"')?.strip_suffix('"')?;
@@ -212,7 +212,7 @@ mod tests {
 
     use super::*;
 
-    /// Long plain stretches lie between the brackets, quotes and backslashes, inside and outside of strings.
+    /// Long plain stretches are between the brackets, quotes and backslashes, inside and outside of strings.
     fn values() -> impl Strategy<Value = Value> {
         let text = || r#"([a-z ]{0,70}[\]\[{}|"\\é]{0,2}){0,3}"#;
         let leaf = prop_oneof![text().prop_map(Value::from), any::<i64>().prop_map(Value::from)];

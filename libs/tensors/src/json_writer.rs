@@ -12,7 +12,8 @@ use crate::{DataType, Scalar, bytes_elements, elements};
 const FP32_TIE_BITS: u32 = 15;
 const FP64_TIE_BITS: u32 = 26;
 
-/// The conventions for values that JSON lacks. NaN and the infinities are null unless a style has names for them.
+/// The conventions for values that JSON does not support. NaN and the infinities are null unless a style has
+/// names for them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Style {
     /// Refuses bytes that are not UTF-8.

@@ -1,9 +1,9 @@
-//! Tells texts, images and other bytes apart by their content. Pure.
+//! Distinguishes text, images and other bytes by their content. Pure.
 
 use crate::bytes_elements;
 use crate::missing::MISSING_TEXT;
 
-/// So many first bytes show the format of an image.
+/// The number of leading bytes that identify an image format.
 pub const SIGNATURE_BYTES: usize = 12;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

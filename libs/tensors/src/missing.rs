@@ -1,4 +1,4 @@
-//! The forms in which a missing value travels.
+//! The representations of missing values in requests.
 
 use std::collections::BTreeSet;
 
@@ -9,13 +9,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::bytes_elements;
 
-/// The element that stands for a missing string on its way to the model. It is not UTF-8, so no string equals it.
+/// The element that represents a missing string on its way to the model. It is not UTF-8, so no string equals
+/// it.
 pub const MISSING_TEXT: &[u8] = b"\xffstarling:missing";
 /// Parameter of a BYTES input with the positions of its missing elements, such as `0,7`. A model without missing
 /// values ignores it, and gets the elements as they are. A pass-through field of any type may have it too.
 pub const MISSING_PARAMETER: &str = "starling_missing";
-/// Parameter of an input with the positions of the gaps that are no nulls, because their rows have left the field out.
-/// Only a model that takes records tells the two apart.
+/// Parameter of an input with the positions of the missing values that are not nulls, because their rows have
+/// left the field out. Only a model that takes records distinguishes the two.
 pub const ABSENT_PARAMETER: &str = "starling_absent";
 /// Parameter of an input whose JSON had a null. A model without missing values refuses it. Its value is true or, for
 /// rows of plain JSON, the number of the first row with a null.
@@ -23,13 +24,14 @@ pub const NULL_PARAMETER: &str = "starling_null";
 /// Parameter of an integer input that is sent as FP64 because a row of plain JSON had a fraction, with the number of
 /// that row. Only a model that takes a table accepts the input.
 pub const FRACTION_PARAMETER: &str = "starling_fraction";
-/// Parameter of an optional input whose values do not convert to its type, with the error. The version that answers
-/// raises it, unless it ignores the input. Such an input has no contents, and the type [`UNREAD_TYPE`].
+/// Parameter of an optional input whose values do not convert to its type, with the error. The serving
+/// version raises it, unless it ignores the input. Such an input has no contents, and the type
+/// [`UNREAD_TYPE`].
 pub const UNREAD_PARAMETER: &str = "starling_unread";
-/// No type of the protocol, so that a node of an earlier release refuses the input too.
+/// Not a type of the protocol, so that a node of an earlier release refuses the input too.
 pub const UNREAD_TYPE: &str = "UNREAD";
-/// Parameter of a BYTES input whose elements came as strings from a client of MLflow. If the model declares the input
-/// as binary, they are base64.
+/// Parameter of a BYTES input whose elements were received as strings from a client of MLflow. If the model
+/// declares the input as binary, they are base64.
 pub const STRINGS_PARAMETER: &str = "starling_mlflow_strings";
 pub const NULL_REFUSED: &str =
     "data has a null; a missing value is NaN in floats, and other types cannot represent one";
@@ -43,7 +45,7 @@ pub enum Substitute {
     MissingText,
     /// The model has learned a meaning for a missing text, and none for this one.
     Text(String),
-    /// No value does, so each row needs the key.
+    /// No value is equivalent, so each row needs the key.
     Nothing,
 }
 
@@ -54,7 +56,7 @@ impl Substitute {
             Self::Zero => Some("0"),
             Self::MissingNumber | Self::MissingText => None,
             Self::Text(text) => Some(text),
-            // It is no number, so its row is refused.
+            // This is not a number, so its row is refused.
             Self::Nothing => Some("(left out)"),
         }
     }
@@ -89,7 +91,8 @@ pub fn with_missing_texts(raw: &[u8], mut positions: BTreeSet<usize>) -> Option<
     positions.is_empty().then(|| replaced.into())
 }
 
-/// Decodes each element of well-formed BYTES contents from base64, which may have line breaks. Gaps stay.
+/// Decodes each element of well-formed BYTES contents from base64, which may have line breaks. Missing values
+/// stay.
 pub fn from_base64(raw: &[u8]) -> Option<Bytes> {
     let mut decoded = Vec::with_capacity(raw.len());
     for element in bytes_elements::slices(raw) {

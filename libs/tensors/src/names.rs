@@ -6,7 +6,7 @@ use std::collections::HashMap;
 /// Finds names in a list, in constant time.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NameIndex {
-    /// For each form of [`forms`]: the place of the only name that has it, or `None` if several have it.
+    /// For each form of [`forms`]: the index of the only name that has it, or `None` if several have it.
     by_form: [HashMap<String, Option<usize>>; 3],
 }
 
@@ -23,7 +23,7 @@ impl<'a> FromIterator<&'a str> for NameIndex {
 }
 
 impl NameIndex {
-    /// The place of the name that is meant; `None` if there is none, or several match equally well.
+    /// The index of the matching name; `None` if there is none, or several match equally well.
     pub fn find(&self, name: &str) -> Option<usize> {
         let similar = || self.by_form.iter().zip(forms(name)).find_map(|(known, form)| *known.get(&form)?);
         self.by_form[0].get(name).copied().flatten().or_else(similar)

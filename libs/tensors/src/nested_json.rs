@@ -1,4 +1,4 @@
-//! Converts tensors between JSON, as people write it, and the raw bytes of the wire. Pure. The nesting gives
+//! Converts tensors between JSON, as users write it, and the raw bytes of the wire. Pure. The nesting gives
 //! the shape. Axes that are clear from the signature may be left out.
 
 use serde_json::Value;
@@ -20,7 +20,8 @@ pub fn as_written(value: Value, datatype: &str, shape: Vec<i64>) -> Result<RawTe
 }
 
 /// Reads a JSON value as a tensor of `datatype`. `expected` is the signature's shape, with -1 for a dynamic
-/// axis. A flat list is folded into it if there is only one way, and a single row may lack its batch axis.
+/// axis. A flat list is folded into it if there is only one way, and a single row may be missing its batch
+/// axis.
 pub fn from_json(value: Value, datatype: &str, expected: &[i64]) -> Result<RawTensor, DataError> {
     let is_scalar = !value.is_array();
     let data = parse(if is_scalar { Value::Array(vec![value]) } else { value })?;

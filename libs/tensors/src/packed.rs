@@ -1,6 +1,7 @@
-//! Packed columns carry what no tensor of the input's own type can: lists of different lengths, and gaps beside
-//! integers that FP64 would round. Such a column is a BYTES tensor with one element for each row, which is the row's raw
-//! contents or [`MISSING_TEXT`]. Only a Python model that takes a table accepts it.
+//! Packed columns carry data that a tensor of the input's own type cannot hold: lists of different lengths,
+//! and missing values together with integers that FP64 would round. Such a column is a BYTES tensor with one
+//! element for each row, which is the row's raw contents or [`MISSING_TEXT`]. Only a Python model that takes
+//! a table accepts it.
 
 use bytes::Bytes;
 
@@ -26,7 +27,8 @@ impl Packing {
         format!("{}{}", self.data_type.name(), if self.has_lists { "[]" } else { "" })
     }
 
-    /// The number of elements of each row, or `None` for a gap. Returns `None` if the column is malformed.
+    /// The number of elements of each row, or `None` for a missing value. Returns `None` if the column is
+    /// malformed.
     pub fn lengths(self, raw: &[u8]) -> Option<Vec<Option<usize>>> {
         elements::count(DataType::Bytes, raw)?;
         let length = |row: &[u8]| match row {
@@ -36,7 +38,8 @@ impl Packing {
         bytes_elements::slices(raw).map(length).collect()
     }
 
-    /// Converts a column of single values to their own type, with zeros in the gaps. `None` for any other column.
+    /// Converts a column of single values to their own type, with zeros for the missing values. `None` for
+    /// any other column.
     pub fn unpack_values(self, raw: &[u8]) -> Option<Contents> {
         if self.has_lists {
             return None;
@@ -52,7 +55,7 @@ impl Packing {
     }
 }
 
-/// Packs the raw contents of each row; `None` is a gap.
+/// Packs the raw contents of each row; `None` is a missing value.
 pub fn pack<'a>(rows: impl Iterator<Item = Option<&'a [u8]>>) -> Bytes {
     let mut raw = Vec::new();
     rows.for_each(|row| bytes_elements::push(&mut raw, row.unwrap_or(MISSING_TEXT)));

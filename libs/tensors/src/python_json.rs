@@ -6,7 +6,7 @@
 use serde::de::{DeserializeOwned, Error, IgnoredAny, MapAccess};
 use serde_json::Value;
 
-/// The only key of an object that stands for such a word. The value is the sign, or 0 for `NaN`.
+/// The only key of an object that represents such a word. The value is the sign, or 0 for `NaN`.
 const MARK: &str = "\u{7f}";
 const WORDS: [(&[u8], &[u8]); 3] =
     [(b"NaN", b"{\"\x7f\":0}"), (b"Infinity", b"{\"\x7f\":1}"), (b"-Infinity", b"{\"\x7f\":-1}")];
@@ -16,7 +16,7 @@ pub fn from_slice<T: DeserializeOwned>(json: &[u8]) -> serde_json::Result<T> {
     serde_json::from_slice(json).or_else(|error| {
         let Some(copy) = error.is_syntax().then(|| with_marks(json)).flatten() else { return Err(error) };
         serde_json::from_slice(&copy).map_err(|error| {
-            // Columns in the error would be those of the copy, so they are cut off.
+            // Columns in the error would be those of the copy, so they are removed.
             let text = error.to_string();
             serde_json::Error::custom(text.split(" column ").next().unwrap_or_default())
         })
@@ -34,7 +34,7 @@ pub fn without_value(error: &serde_json::Error) -> String {
     without().unwrap_or(text)
 }
 
-/// Returns the number that a mark stands for. For any other object, reads the first entry and returns `None`.
+/// Returns the number that a mark represents. For any other object, reads the first entry and returns `None`.
 pub fn marked<'de, A: MapAccess<'de>>(mut object: A) -> Result<Option<f64>, A::Error> {
     match object.next_key::<String>()? {
         Some(key) if key == MARK => {
@@ -46,7 +46,7 @@ pub fn marked<'de, A: MapAccess<'de>>(mut object: A) -> Result<Option<f64>, A::E
     }
 }
 
-/// Returns the number that a mark stands for, or `None` for any other value.
+/// Returns the number that a mark represents, or `None` for any other value.
 pub fn marked_value(value: &Value) -> Option<f64> {
     value.as_object().filter(|object| object.len() == 1)?.get(MARK)?.as_f64().map(number)
 }

@@ -1,6 +1,6 @@
 //! The order of a ranking, and the ids of its items.
 //!
-//! An id is a text. A string stands for itself and a whole number for its digits, so `17`, `17.0` and `"17"` are one item.
+//! An id is a string. An integer is converted to its digits, so `17`, `17.0` and `"17"` are one item.
 
 use std::borrow::Cow;
 
@@ -13,12 +13,12 @@ pub enum ItemId<'a> {
     Text(Cow<'a, [u8]>),
     /// A null, or NaN.
     Missing,
-    /// The id came as a float that several whole numbers round to.
+    /// The id was sent as a float that several integers round to.
     Rounded,
 }
 
 impl<'a> ItemId<'a> {
-    /// A list stands for its first element, as in a column of the shape `[rows, 1]`.
+    /// A list is read as its first element, as in a column of the shape `[rows, 1]`.
     pub fn from_json(mut value: Json<'a>) -> Self {
         if value.kind() == JsonKind::List {
             value = value.elements().next().unwrap_or(Json::NULL);
@@ -68,7 +68,8 @@ impl<'a> ItemId<'a> {
     }
 }
 
-/// The id that a written number stands for. Digits are kept at any length. `None` unless the number is finite.
+/// The id that a written number represents. Digits are kept at any length. `None` unless the number is
+/// finite.
 pub fn number_text(written: &str) -> Option<Cow<'_, str>> {
     let (whole, fraction) = written.split_once('.').unwrap_or((written, ""));
     let has_only_digits = whole.strip_prefix('-').unwrap_or(whole).bytes().all(|byte| byte.is_ascii_digit());

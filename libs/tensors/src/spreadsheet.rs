@@ -1,4 +1,4 @@
-//! Protects texts from being run as formulas when a spreadsheet opens a CSV file.
+//! Protects strings from being run as formulas when a spreadsheet opens a CSV file.
 
 use std::borrow::Cow;
 

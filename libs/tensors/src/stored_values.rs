@@ -91,7 +91,8 @@ impl<'a> InputBuilder<'a> {
         self.builder.raw.len()
     }
 
-    /// Returns the shape and the contents, whose type differs from the input's if integers or booleans have gaps.
+    /// Returns the shape and the contents, whose type differs from the input's if integers or booleans have
+    /// missing values.
     pub fn finish(self) -> (Vec<i64>, Contents) {
         let free = self.width.unwrap_or(0).checked_div(self.fixed_width()).unwrap_or(0) as i64;
         // If the signature has no axis for several rows, the version's own check refuses this one.
@@ -151,7 +152,7 @@ impl<'a> InputBuilder<'a> {
         }
     }
 
-    /// An empty text is no number, and NaN no integer, so that the default of the input applies.
+    /// An empty text is not a number, and NaN is not an integer, so that the default of the input applies.
     fn write_element(&mut self, text: &str) -> Option<()> {
         let gaps = self.builder.nulls.len();
         let has_value = self.data_type == DataType::Bytes || !text.trim().is_empty();

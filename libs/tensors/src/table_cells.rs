@@ -1,9 +1,10 @@
-//! What tables and messages accept beyond requests, because their writers cannot be told to try again.
+//! Extra value formats that tables and messages accept but requests do not, because their producers cannot
+//! correct and resend them.
 
 /// Further words for a missing number: PostgreSQL, MySQL and Hive write `\N`, offices a dash, SAS a point.
 const MISSING_NUMBERS: [&str; 6] = ["\\N", "?", "-", ".", "n.a.", "#DIV/0!"];
 
-/// Whether the word stands for a missing number, although it makes its column one of text.
+/// Whether the word means a missing number, although it makes its column one of text.
 pub fn is_missing_number(text: &str) -> bool {
     MISSING_NUMBERS.contains(&text.trim())
 }
@@ -11,7 +12,7 @@ pub fn is_missing_number(text: &str) -> bool {
 /// Parses `[1, 2]`, NumPy's `[1 2]` and nested lists, into a flat list.
 pub fn written_list(text: &str) -> Option<Vec<f64>> {
     let is_between = |c: char| matches!(c, '[' | ']' | '(' | ')' | ',') || c.is_whitespace();
-    // Some programs cut long texts off, also in the middle of a number.
+    // Some programs truncate long strings, also in the middle of a number.
     let is_closed = text.matches(['[', '(']).count() == text.matches([']', ')']).count();
     let numbers = text.split(is_between).filter(|word| !word.is_empty()).map(|word| word.parse().ok());
     if is_closed { numbers.collect() } else { None }

@@ -15,7 +15,7 @@ use crate::{
 /// The reason why the data does not fit its type or shape. No message repeats a value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DataError {
-    /// The JSON is no list of values, or is nested unevenly.
+    /// The JSON is not a list of values, or is nested unevenly.
     #[error("{0}")]
     Malformed(String),
     #[error("shape {0:?} must have lengths of 0 or more")]
@@ -133,7 +133,7 @@ impl TensorJson {
         !self.nulls.is_empty()
     }
 
-    /// Converts data whose only gaps may be those of floats.
+    /// Converts data whose only missing values may be those of floats.
     pub fn into_raw(self, datatype: &str, shape: &[i64]) -> Result<Vec<u8>, DataError> {
         let Contents { data_type, raw, missing, .. } = self.into_contents(datatype, shape)?;
         if data_type.name() == datatype && missing.is_empty() { Ok(raw) } else { Err(DataError::Null) }
@@ -163,7 +163,7 @@ impl TensorJson {
                 f64::from_le_bytes(*number).is_nan() || f64::from_le_bytes(*number).abs() < EXACT_BELOW
             })
         };
-        // Beside a null, integers may have fractions and any range, because they travel as FP64.
+        // If there is a null, integers may have fractions and any range, because they are sent as FP64.
         let widened = (self.has_nulls() && datatype.contains("INT")).then(|| self.convert(DataType::Fp64));
         let converted =
             widened.and_then(Result::ok).filter(is_exact).map_or_else(|| self.convert(data_type), Ok);
@@ -175,7 +175,7 @@ impl TensorJson {
         })
     }
 
-    /// Checks the number of elements of a flat list, or the whole shape of nested lists.
+    /// Checks the number of elements of a flat list, or the entire shape of nested lists.
     fn check_shape(&self, shape: &[i64]) -> Result<(), DataError> {
         let wanted = element_count(shape).ok_or_else(|| DataError::Shape(shape.to_vec()))?;
         if self.count != wanted {

@@ -1,5 +1,5 @@
-//! Pauses between tries. Each is twice as long as the one before, up to a limit, and partly random, so that
-//! nodes do not try at the same time.
+//! Exponential backoff with jitter. Each pause is twice as long as the one before, up to a limit, and partly
+//! random, so that nodes do not retry at the same time.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Parses the durations of flags, manifests and the configuration. Each caller words its own error.
+//! Parses the durations of flags, manifests and the configuration. Each caller writes its own error.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ pub fn parse(text: &str) -> Option<Duration> {
     sum_of_parts(text).or_else(of_jiff).filter(|duration| u64::try_from(duration.as_millis()).is_ok())
 }
 
-/// Like [`parse`], and takes a bare number for seconds.
+/// Like [`parse`], and reads a bare number as seconds.
 pub fn parse_or_seconds(text: &str) -> Option<Duration> {
     text.trim().parse().ok().map(Duration::from_secs).or_else(|| parse(text))
 }

@@ -1,4 +1,4 @@
-//! Durations as people write them, pauses between retries, and the wall clock.
+//! Duration parsing, retry backoff, and the wall clock.
 
 mod backoff;
 pub mod duration;

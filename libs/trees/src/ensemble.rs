@@ -5,7 +5,8 @@ use std::ops::Range;
 use crate::{Link, TreeError, invalid};
 
 const DEPTH_MAX: usize = 256;
-/// Most paths to a split, counted over all trees. Splits that several branches share count once for each.
+/// Maximum number of paths to a split, counted over all trees. Splits that several branches share count once
+/// for each.
 const PATHS_MAX: usize = 1 << 24;
 /// Limits the memory that a small file with shared subtrees can take.
 const PATHS_PER_SPLIT_MAX: usize = 16;
@@ -88,7 +89,7 @@ pub struct Ensemble {
     pub scores: Vec<Score>,
     pub link: Link,
     pub precision: Precision,
-    /// Most splits on a path to a leaf.
+    /// Maximum number of splits on a path to a leaf.
     pub depth: usize,
 }
 

@@ -34,7 +34,7 @@ impl<T> Groups<T> {
         self.starts.len() - 1
     }
 
-    /// A group behind the last one is empty.
+    /// A group after the last one is empty.
     pub(crate) fn get(&self, group: usize) -> &[T] {
         match self.starts.get(group..group + 2) {
             Some([start, end]) => &self.items[*start..*end],

@@ -5,7 +5,7 @@ pub(crate) fn bytes_of<T>(list: &Vec<T>) -> usize {
     list.capacity() * size_of::<T>()
 }
 
-/// The memory of a list, and what `inner` finds behind each element.
+/// The memory of a list, and the heap memory that `inner` reports for each element.
 pub(crate) fn bytes_with<T>(list: &Vec<T>, inner: impl Fn(&T) -> usize) -> usize {
     bytes_of(list) + list.iter().map(inner).sum::<usize>()
 }

@@ -19,7 +19,7 @@ pub use link::{Link, best_class};
 /// Reason why trees cannot be scored here.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TreeError {
-    /// The file is damaged, and no engine should load it.
+    /// The file is corrupt, and no engine should load it.
     #[error("{0}")]
     Invalid(String),
     /// The model may be sound, and its own library can run it.

@@ -1,5 +1,5 @@
 //! Additions to stored types after their first version: fields of plans and steps, parts of the state, and
-//! the feature level that tells members apart that can read it.
+//! the feature level that a member needs to read them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,17 +19,17 @@ use crate::{
     RolloutName, Rollouts, Route, State, Version,
 };
 
-/// Highest feature level that this binary can read and decide. Level 15 adds no command: it keeps out nodes that
-/// ignore a cluster's [predecessors](crate::predecessors), and would hash with another key. Level 18 also
-/// keeps out nodes that fetch history by the list in a snapshot, or forget finished rollouts too early.
+/// Highest feature level that this binary can read and apply. Level 15 adds no command: it keeps out nodes
+/// that ignore a cluster's [predecessors](crate::predecessors), and would hash with another key. Level 18
+/// also keeps out nodes that fetch history by the list in a snapshot, or forget finished rollouts too early.
 pub const FEATURE_LEVEL_SUPPORTED: FeatureLevel = FeatureLevel::new(19);
 pub(super) const STATE_NEWEST: u16 = 24;
 
-/// For each number behind a step: the limit with which it was compared, and the probability that such a verdict
-/// is wrong.
+/// For each measurement that caused a step: the limit with which it was compared, and the probability that
+/// such a verdict is wrong.
 type Thresholds = Vec<(Option<Micro>, Option<PartsPerMillion>)>;
 
-/// The fields that version 1 of a plan lacks.
+/// The fields that version 1 of a plan does not have.
 #[derive(Encode, Decode)]
 pub(super) struct SpecAdditions {
     /// Windows of the rollout's own gates, then of those of each step.
@@ -216,7 +216,7 @@ impl Extended for QualityVerdict {
     }
 }
 
-/// Returns the parts that later versions add to the state: the version since which each is there, whether the
+/// Returns the parts that later versions add to the state: the version that introduced each, whether the
 /// state needs it, and its bytes.
 pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
     let beside_weights = state.routes.iter().filter(|(_, route)| says_more_than_weights(route));

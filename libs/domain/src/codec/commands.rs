@@ -1,4 +1,4 @@
-//! The stored form of commands. Numbers `0x01xx` are for the cluster, `0x02xx` for members, `0x03xx` for
+//! The storage format of commands. Numbers `0x01xx` are for the cluster, `0x02xx` for members, `0x03xx` for
 //! models, `0x04xx` for routes, `0x07xx` for rollouts, `0x08xx` for resources. Numbers and versions are only
 //! ever added.
 

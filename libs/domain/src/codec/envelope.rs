@@ -1,5 +1,5 @@
-//! The frame around all data that is stored for long. It tells the type of its content, and reveals damage,
-//! without decoding it.
+//! The frame around all persistent data. It identifies the content's type and detects corruption without
+//! decoding the content.
 //!
 //! Layout of envelope version 1, with big-endian integers:
 //!
@@ -32,7 +32,7 @@ const ENVELOPE_VERSION: u8 = 1;
 /// Reasons why bytes are not an envelope, or not one that this binary can open.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EnvelopeError {
-    /// There are fewer bytes than a header has, or than the header says.
+    /// There are fewer bytes than a header has, or than the header declares.
     #[error("envelope is cut off: {needed} bytes are needed, {found} are there")]
     CutOff {
         /// Number of bytes according to the header.
@@ -40,7 +40,7 @@ pub enum EnvelopeError {
         /// Number of bytes that are there.
         found: usize,
     },
-    /// There are more bytes than the header says.
+    /// There are more bytes than the header declares.
     #[error("envelope is followed by {0} bytes that do not belong to it")]
     Leftover(usize),
     #[error("envelope begins with {0:02x?} instead of 'SL'")]
@@ -181,13 +181,13 @@ fn class_of(byte: u8) -> Result<EventClass, EnvelopeError> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CommandEnvelope {
     pub log_time: LogTime,
-    /// Wall clock of the leader, for people.
+    /// Wall clock of the leader, for display.
     pub wall_time: WallTime,
     pub principal: Principal,
     /// Id that the client gave to the request. Retries repeat it.
     pub request_id: RequestId,
-    /// Feature level of the cluster as the leader knew it. It is only for people, since decisions depend on
-    /// the level in the state.
+    /// Feature level of the cluster as the leader knew it. It is only informational, since decisions depend
+    /// on the level in the state.
     pub feature_level: FeatureLevel,
     /// Determines how long the resulting events are kept.
     pub class: EventClass,
@@ -224,7 +224,7 @@ impl CommandEnvelope {
     }
 }
 
-/// An entry of the event history: an event with its place in the log.
+/// An entry of the event history: an event with its position in the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EventEnvelope {
     /// Context of the log entry that caused the event.

@@ -1,4 +1,4 @@
-//! The stored form of events, which are kept for ever. Numbers `0x81xx` are for the cluster, `0x82xx` for
+//! The storage format of events, which are kept forever. Numbers `0x81xx` are for the cluster, `0x82xx` for
 //! members, `0x83xx` for models, `0x84xx` for routes, `0x87xx` for rollouts, `0x88xx` for resources. Numbers
 //! and versions are only ever added.
 

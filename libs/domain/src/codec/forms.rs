@@ -1,5 +1,5 @@
-//! Types that are not stored as all their fields. Names are checked when they are read. Fields that came later
-//! are stored after all others.
+//! Types that are not stored field by field. Names are checked when they are read. Fields that were added
+//! later are stored after all others.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -59,7 +59,7 @@ stored_as!(
     |pause| Ok(pause.map_or(Self::UntilApproved, Self::For))
 );
 
-// `additions.rs` and `rewards.rs` store what is left out here.
+// `additions.rs` and `rewards.rs` store the fields that are left out here.
 stored_without!(Gate { test, min_samples, alpha } window: GATE_WINDOW);
 stored_without!(Reward { kind, higher_is_better, labels } missing: None);
 stored_without!(StopRule { probability_best, min_rewards } expected_loss: None);
@@ -105,7 +105,8 @@ stored_as!(
     })
 );
 
-/// Newest slice, first and last slice of each span whose rewards were dropped, and the rewards that decide.
+/// Newest slice, first and last slice of each span whose rewards were dropped, and the rewards of the primary
+/// metric.
 type LearningForm = (u32, Vec<(u32, u32)>, Vec<(RewardCell, RewardTotals)>);
 stored_as!(
     Learning as LearningForm,

@@ -1,4 +1,4 @@
-//! Type numbers: which one stands for which variant, and in which order the fields of the variant are stored.
+//! Maps type numbers to enum variants, and defines the order in which each variant's fields are stored.
 
 use super::{CodecError, Decode, Encode, Stored, freeze, refuse_leftover, thaw_part_of_state, thaw_prefix};
 
@@ -7,7 +7,7 @@ pub(super) trait Numbered: Sized {
     /// Every (number, version) that can be read.
     fn known() -> Vec<(u16, u16)>;
 
-    /// Writes the oldest version that can hold the whole value, so that members that do not know newer
+    /// Writes the oldest version that can hold the entire value, so that members that do not know newer
     /// versions can still read it.
     fn store(&self) -> Stored;
 
@@ -17,7 +17,7 @@ pub(super) trait Numbered: Sized {
 
 /// A stored value that is read part by part.
 pub(super) struct PartReader<'a> {
-    /// Command, event, answer or state.
+    /// Command, event, response or state.
     pub(super) what: &'static str,
     pub(super) number: u16,
     pub(super) version: u16,
@@ -44,7 +44,7 @@ impl PartReader<'_> {
         if self.version < version { Ok(None) } else { self.next().map(Some) }
     }
 
-    /// Reads the whole value, which must take up all bytes.
+    /// Reads the entire value, which must take up all bytes.
     pub(super) fn restore<T: Numbered>(mut self) -> Result<T, CodecError> {
         let Self { what, number, version, .. } = self;
         let Some(live) = T::restore(&mut self)? else {
@@ -60,22 +60,22 @@ impl PartReader<'_> {
     }
 }
 
-/// A type that got more fields after it was first stored. Its own bytes lack them. Each later version of what
-/// contains it adds a part after all parts of the version before.
+/// A type that gained fields after it was first stored. Its own encoding omits them. Each later version of
+/// the enclosing type appends a part after all parts of the previous version.
 pub(super) trait Extended: Sized {
     /// The part that version 2 adds.
     type More: Encode + Decode<()>;
 
-    /// Newest version of what contains the type.
+    /// Newest schema version of the enclosing type.
     const NEWEST: u16 = 2;
 
-    /// `None` if version 1 can hold the whole value.
+    /// `None` if version 1 can hold the entire value.
     fn more(&self) -> Option<Self::More>;
 
-    /// Sets the fields that version 1 lacks. `None` stands for their defaults.
+    /// Sets the fields that version 1 does not have. `None` means their defaults.
     fn with_additions(self, more: Option<Self::More>) -> Self;
 
-    /// Returns the parts of version 2 and later, up to the oldest version that can hold the whole value.
+    /// Returns the parts of version 2 and later, up to the oldest version that can hold the entire value.
     fn parts(&self) -> Vec<Vec<u8>> {
         self.more().iter().map(freeze).collect()
     }
@@ -88,7 +88,7 @@ pub(super) trait Extended: Sized {
 
 /// Implements [`Numbered`] for an enum, whose variants are of three kinds:
 ///
-/// - `Model(ModelCommand)` has the numbers of what it contains.
+/// - `Model(ModelCommand)` has the numbers of the inner enum.
 /// - `0x0302 MarkReady { model, ordinal }` has a number, and is stored as these fields, in this order. With
 ///   `adds step: StepHeader` it has later versions, because `step` has [`Extended`].
 /// - The others have arms of their own in `store` and `restore`.

@@ -1,4 +1,4 @@
-//! The stored form of answers to commands. The state keeps them for retries, and they travel back to the
+//! The storage format of responses to commands. The state keeps them for retries, and they travel back to the
 //! sender of the command.
 
 use super::numbers::{Numbered, PartReader};

@@ -1,5 +1,5 @@
-//! The stored form of the rewards that a node reports. Version 2 adds the metric of each sum, version 3 the
-//! decisions that the rewards belong to.
+//! The storage format of the rewards that a node reports. Version 2 adds the metric of each sum, version 3
+//! the decisions that the rewards belong to.
 
 use super::numbers::PartReader;
 use super::{CodecError, Decode, Encode, Stored, stored, stored_as};
@@ -25,7 +25,7 @@ pub(super) fn store_rewards(
     }
 }
 
-/// Reads what follows the fields `before`.
+/// Reads the data after the fields `before`.
 pub(super) fn restore_rewards<More: Decode<()> + Default>(
     found: &mut PartReader<'_>,
 ) -> Result<(Vec<RewardSum>, Vec<Credits>, More), CodecError> {

@@ -1,4 +1,5 @@
-//! The stored forms of a version's signature and settings, which are the last fields of what contains them.
+//! The storage formats of a version's signature and settings, which are the last fields of the enclosing
+//! type.
 
 use super::numbers::PartReader;
 use super::{CodecError, Decode, Encode, Stored, stored, stored_without};
@@ -73,7 +74,7 @@ pub(super) fn store_version(
     }
 }
 
-/// Reads what follows the fields `before`.
+/// Reads the data after the fields `before`.
 pub(super) fn restore_version(
     found: &mut PartReader<'_>,
 ) -> Result<(Signature, VersionSettings), CodecError> {

@@ -1,5 +1,5 @@
-//! The stored form of the whole state, for snapshots and for the digest. Each version from 3 on adds a part
-//! after all older ones: see `additions.rs`.
+//! The storage format of the entire state, for snapshots and for the digest. Each version from 3 on adds a
+//! part after all older ones: see `additions.rs`.
 
 use std::sync::Arc;
 

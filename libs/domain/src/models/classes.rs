@@ -1,5 +1,5 @@
-//! The classes that the outputs of a version stand for. The state has them, so that they are known while no node has
-//! the version loaded.
+//! The classes that the outputs of a version represent. The state has them, so that they are known while no
+//! node has the version loaded.
 
 use serde::Serialize;
 
@@ -10,7 +10,7 @@ use crate::codec::{Decode, Encode};
 pub const CLASSES_SINCE: FeatureLevel = FeatureLevel::new(18);
 pub(super) const CLASSES_BYTES_MAX: usize = 256 << 10;
 
-/// A matrix of a model, or one element of it, as an output of a version.
+/// An output of a version that is a matrix of class scores, or one element of such a matrix.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode, Serialize)]
 pub struct OutputClasses {
     pub output: String,
@@ -18,7 +18,7 @@ pub struct OutputClasses {
     pub source: String,
     /// The number of columns of the source; 0 if it is not known.
     pub width: u32,
-    /// The class of each of them. Empty if they have no names, or too long ones.
+    /// The class of each column. Empty if they have no names, or too long ones.
     pub classes: Vec<String>,
     /// The names come from the option `classes`. The model itself only numbers its classes.
     pub is_declared: bool,
@@ -27,7 +27,7 @@ pub struct OutputClasses {
     pub pick: Option<Pick>,
 }
 
-/// The one column of its source that an output has.
+/// The single column that an output selects from its source.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize)]
 pub struct Pick {
     /// Counted from 0.
@@ -42,7 +42,7 @@ impl OutputClasses {
         self.pick.as_ref()?.class.as_deref()
     }
 
-    /// Whether the state takes these for one version.
+    /// Whether these classes are within the state's limits for one version.
     pub fn fit(all: &[Self]) -> bool {
         let bytes = |one: &Self| {
             let names = [&*one.output, &*one.source, one.picked_class().unwrap_or_default()];

@@ -60,7 +60,7 @@ pub enum ModelCommand {
         /// `None` leaves the idle time as it is, and 0 removes it.
         idle_millis: Option<u64>,
     },
-    /// Says where a version came from.
+    /// Records where a version came from.
     SetOrigin {
         model: ModelName,
         ordinal: Ordinal,

@@ -93,7 +93,8 @@ pub(in super::super) fn decide(state: &State, command: &ModelCommand) -> Result<
     }
 }
 
-/// The first classes stay, unless later ones know more widths. Only its push sees those of a remote version.
+/// The first recorded classes are kept, unless later ones have more known widths. The classes of a remote
+/// version are seen only during its push.
 fn decide_classes(
     state: &State,
     model: &ModelName,
@@ -250,8 +251,8 @@ fn retried(model: &ModelName, version: &Version) -> Vec<Event> {
     vec![Event::Model(ModelEvent::VersionRetried { model: model.clone(), ordinal: version.ordinal })]
 }
 
-/// Marks a version as ready. The first ready version of a model gets the whole route, so a pushed model
-/// answers at once.
+/// Marks a version as ready. The first ready version of a model gets all traffic, so a pushed model serves at
+/// once.
 fn decide_ready(state: &State, model: &ModelName, ordinal: Ordinal) -> Result<Vec<Event>, Rejection> {
     let version = find(state, model, &VersionRef::Ordinal(ordinal))?;
     if matches!(version.phase, Phase::Ready | Phase::Retired) {

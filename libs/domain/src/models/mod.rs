@@ -40,7 +40,7 @@ use super::changes::differences;
 use super::{ArtifactDigest, ModelName, Ordinal, VersionLabel, VersionRef};
 
 pub const MODELS_MAX: usize = 10_000;
-/// Most deleted model names whose ordinals are remembered.
+/// Maximum number of deleted model names whose ordinals are remembered.
 pub const DELETED_NAMES_MAX: usize = 10_000;
 pub const VERSIONS_PER_MODEL_MAX: usize = 1_000;
 
@@ -53,7 +53,7 @@ pub enum Phase {
     Ready,
     /// No node could load the version. Contains the message from the runtime.
     Failed(String),
-    /// Another version has replaced this one for good. No node loads it until it is recalled.
+    /// Another version has replaced this one permanently. No node loads it until it is recalled.
     Retired,
 }
 
@@ -74,14 +74,14 @@ pub struct Version {
     /// The memory that the model took within the node at its push, which all its instances share. `None` if ONNX
     /// Runtime runs it, or if it was pushed below feature level 17.
     pub shared_bytes: Option<u64>,
-    /// `None` if it has traffic, never had any, or lost it below feature level 17.
+    /// `None` if the version has traffic, never had any, or lost it below feature level 17.
     pub standing: Option<Standing>,
-    /// The packages that its push has installed, with one `name==version` on each line. `None` if the push installed
-    /// nothing, or came below [`PACKAGES_SINCE`].
+    /// The packages that its push has installed, with one `name==version` on each line. `None` if the push
+    /// installed nothing, or happened below [`PACKAGES_SINCE`].
     pub packages: Option<Arc<str>>,
     /// A JSON text with the shape of the requests and responses of its service, or of the service that it replaces.
     pub contract: Option<Arc<str>>,
-    /// `None` if it has none, or no node has reported them since [`CLASSES_SINCE`].
+    /// `None` if the version has no classes, or no node has reported them since [`CLASSES_SINCE`].
     pub classes: Option<Arc<[OutputClasses]>>,
 }
 
@@ -93,7 +93,8 @@ pub const CONTRACTS_SINCE: super::FeatureLevel = super::FeatureLevel::new(19);
 pub const CONTRACT_BYTES_MAX: usize = 64 << 10;
 
 impl Version {
-    /// The memory of all its instances, as measured at its push; `None` if only the size of its files is known.
+    /// The memory of all the version's instances, as measured at its push; `None` if only the size of its
+    /// files is known.
     pub fn memory_bytes(&self) -> Option<u64> {
         match self.process_bytes {
             0 => self.shared_bytes.filter(|bytes| *bytes > 0),
@@ -129,12 +130,12 @@ impl Model {
 pub struct Models {
     by_name: OrdMap<ModelName, Arc<Model>>,
     /// Next ordinal of each deleted model. If a new model with the same name counted from 1 again, a late
-    /// report about the old version 1 would be taken for the new one.
+    /// report about the old version 1 would be mistaken for the new one.
     deleted_names: OrdMap<ModelName, Ordinal>,
 }
 
 impl Models {
-    /// All models in order of name.
+    /// All models sorted by name.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Model>> {
         self.by_name.values()
     }
@@ -187,7 +188,7 @@ impl Models {
         self.update_version(name, ordinal, |version| version.phase = Phase::Retired);
     }
 
-    /// Restores a setting that snapshots store apart from its version.
+    /// Restores a setting that snapshots store separately from its version.
     pub(crate) fn restore_setting(
         &mut self,
         name: &ModelName,
@@ -197,7 +198,7 @@ impl Models {
         self.update_version(name, ordinal, |version| set(&mut version.settings));
     }
 
-    /// Restores the names of a version's columns, which snapshots store apart from its signature.
+    /// Restores the names of a version's columns, which snapshots store separately from its signature.
     pub(crate) fn restore_matrix(&mut self, name: &ModelName, ordinal: Ordinal, matrix: NamedMatrix) {
         self.update_version(name, ordinal, |version| version.signature.matrix = Some(matrix));
     }

@@ -3,10 +3,11 @@
 use std::cell::{Cell, OnceCell};
 use std::collections::BTreeMap;
 
-/// An index costs about as much as this many searches of the whole list.
+/// An index costs about as much as this many searches of the entire list.
 const SEARCHES_MAX: usize = 32;
 
-/// Finds exact names in a list of distinct ones. It allocates only for a long list whose names are asked for out of order.
+/// Finds exact names in a list of distinct ones. It allocates only for a long list whose names are looked up
+/// out of order.
 pub struct NameFinder<'a, T> {
     items: &'a [T],
     name_of: fn(&T) -> &str,

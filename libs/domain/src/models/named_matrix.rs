@@ -79,7 +79,7 @@ impl Signature {
         }
     }
 
-    /// The signature with the matrix in place of its columns. Unchanged if it has no named matrix.
+    /// The signature with the matrix instead of its columns. Unchanged if it has no named matrix.
     pub fn by_matrix(&self) -> Cow<'_, Self> {
         match &self.matrix {
             Some(matrix) if !self.lists(&matrix.input.name) => {

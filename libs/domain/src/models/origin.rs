@@ -15,8 +15,9 @@ const TEXT_BYTES_MAX: usize = 2 << 10;
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize)]
 pub struct Origin {
-    /// Place outside of the cluster, such as `mlflow:churn/2`. It may end with a fingerprint, so that the stored form
-    /// is that of earlier releases. [`Self::address`] and [`Self::fingerprint`] return the two parts.
+    /// Location outside of the cluster, such as `mlflow:churn/2`. It may end with a fingerprint, so that the
+    /// storage format is that of earlier releases. [`Self::address`] and [`Self::fingerprint`] return the two
+    /// parts.
     #[serde(serialize_with = "serialize_address")]
     pub source: String,
     /// Run that has trained the model, if the source knows it.

@@ -5,26 +5,26 @@ use serde::Serialize;
 use super::super::{FeatureLevel, Rejection};
 use crate::codec::{Decode, Encode};
 
-/// Most priority classes of one version.
+/// Maximum number of priority classes of one version.
 pub const PRIORITY_LEVELS_MAX: u32 = 64;
 /// Longest queue timeout: a day.
 pub const QUEUE_TIMEOUT_MICROS_MAX: u64 = 86_400_000_000;
-/// Feature level from which versions can be other models than those of ONNX.
+/// Feature level from which versions can use formats other than ONNX.
 pub const OTHER_ENGINES_SINCE: FeatureLevel = FeatureLevel::new(10);
 
 /// Settings for running a version. They are part of its identity: other settings make another version. Zeroes
-/// stand for the node's default.
+/// mean the node's default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 pub struct VersionSettings {
-    /// Most rows in one run; 0 if the runtime measures it at load.
+    /// Maximum number of rows in one run; 0 if the runtime measures it at load.
     pub max_batch: u32,
     /// Longest time that a batch waits for more rows.
     pub max_queue_delay_micros: u64,
     /// If true, each request runs alone.
     pub batching_disabled: bool,
-    /// Instances per device. 0 stands for two if they share one session, else for one.
+    /// Instances per device. 0 means two if they share one session, else for one.
     pub instances: u32,
-    /// Most requests that may wait; 0 for the node's default.
+    /// Maximum number of requests that may wait; 0 for the node's default.
     pub max_queue: u32,
     /// Time after which a run is aborted; 0 for the node's default.
     pub max_run_time_millis: u64,
@@ -43,7 +43,7 @@ pub struct VersionSettings {
     pub queue_timeout_micros: u64,
     /// If true, responses have no `starling_` parameters.
     pub quiet: bool,
-    /// Most memory for the data of each process that runs a model of Python; `None` for no limit.
+    /// Maximum memory for the data of each process that runs a Python model; `None` for no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_memory_bytes: Option<u64>,
 }
@@ -114,14 +114,14 @@ pub enum DeviceKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Oversize {
-    /// The request runs in parts, and its answer is put together.
+    /// The request runs in parts, and its response is put together.
     #[default]
     Split,
     Refuse,
 }
 
-/// Checks only the settings that came with feature level 2. Entries that an older binary has accepted must be
-/// accepted for ever.
+/// Checks only the settings that were added in feature level 2. Entries that an older binary has accepted
+/// must be accepted forever.
 pub(super) fn require_sound_settings(settings: &VersionSettings) -> Result<(), Rejection> {
     let limit = |what: String, limit: u64| Err(Rejection::LimitReached { what, limit });
     let VersionSettings { priority_levels, default_priority_level, queue_timeout_micros, .. } = *settings;

@@ -10,9 +10,9 @@ use crate::codec::{Decode, Encode};
 
 /// Feature level from which a version can have [`INPUTS_MAX`] inputs.
 pub const WIDE_MODELS_SINCE: FeatureLevel = FeatureLevel::new(16);
-/// Most outputs of one version, and most inputs below [`WIDE_MODELS_SINCE`].
+/// Maximum number of outputs of one version, and of inputs below [`WIDE_MODELS_SINCE`].
 pub const TENSORS_MAX: usize = 1_000;
-/// Most inputs of one version. Each named column counts as one.
+/// Maximum number of inputs of one version. Each named column counts as one.
 pub const INPUTS_MAX: usize = 20_000;
 /// Keeps a signature within a Raft entry, and a model's metadata within the 4 MiB that gRPC clients accept by default.
 const INPUT_NAMES_BYTES_MAX: usize = 2 << 20;
@@ -49,8 +49,8 @@ impl Signature {
         NameFinder::new(&self.inputs, |input| input.name.as_str())
     }
 
-    /// The inputs without which an answer says little: the required ones, or all for a model of records, which requires
-    /// none.
+    /// The inputs without which a prediction is meaningless: the required ones, or all for a model of
+    /// records, which requires none.
     pub fn essential_inputs(&self) -> impl Iterator<Item = &TensorSpec> + Clone {
         let requires_none = self.inputs.iter().all(|input| input.optional);
         self.inputs.iter().filter(move |input| requires_none || !input.optional)

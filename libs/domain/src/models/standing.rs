@@ -1,5 +1,5 @@
-//! Remembers how a version lost its traffic. Finished rollouts cannot tell that: old ones are forgotten, and a change
-//! of the route leaves none.
+//! Remembers how a version lost its traffic. Finished rollouts are no reliable record of that: old ones are
+//! forgotten, and a change of the route leaves none.
 
 use std::sync::Arc;
 
@@ -9,14 +9,14 @@ use crate::{FeatureLevel, LogIndex, ModelName, Ordinal, State};
 
 pub const STANDINGS_SINCE: FeatureLevel = FeatureLevel::new(17);
 
-/// New ones stand last.
+/// Add new variants at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum TrafficLoss {
     /// A rollout has promoted another version.
     Replaced,
     /// A rollout has rolled it back.
     Refused,
-    /// A person has aborted or undone its rollout, or changed the route.
+    /// A user has aborted or undone its rollout, or changed the route.
     TakenBack,
 }
 
@@ -33,8 +33,9 @@ impl Version {
 }
 
 impl Model {
-    /// The reason why a person must agree before `version` gets traffic: it, or a version with the same file, was taken
-    /// back, or was refused with the same settings. A later version of that file that has served well ends this.
+    /// Returns the version whose history requires a user's confirmation before `version` gets traffic:
+    /// `version` itself, or one with the same file, that a user reverted or that a rollout rolled back with
+    /// the same settings. A later version of that file that has served well clears the objection.
     pub fn objection(&self, version: &Version) -> Option<&Version> {
         let counts = |other: &&Arc<Version>| {
             other.digest == version.digest
@@ -50,8 +51,9 @@ impl Model {
         (last.traffic_loss() != Some(TrafficLoss::Replaced)).then_some(&**last)
     }
 
-    /// Whether the version has lost its traffic, and is not the one that a rollback would return to. An aborted
-    /// candidate does not take that place from the version that the live one has replaced.
+    /// Whether the version has lost its traffic, and is not the one that a rollback would return to. An
+    /// aborted candidate does not become the rollback target instead of the version that the live one has
+    /// replaced.
     pub fn is_outdated(&self, ordinal: Ordinal) -> bool {
         let Some(own) = self.versions.get(&ordinal).and_then(|version| version.standing) else {
             return false;
@@ -64,7 +66,7 @@ impl Model {
     }
 }
 
-/// `None` stands for new traffic.
+/// `None` means that the version has traffic again.
 pub(crate) fn set_standing(
     state: &mut State,
     model: &ModelName,

@@ -7,10 +7,10 @@ use crate::{FeatureLevel, LogTime};
 const SINCE: FeatureLevel = FeatureLevel::new(19);
 /// 20 percentage points.
 const MOVE_PPM_MIN: u32 = 200_000;
-/// Leaves as many cuts for dropping rewards.
+/// Leaves an equal number of slice boundaries for dropping rewards.
 const CUTS_MAX: usize = 128;
 
-/// Call it after new weights were published.
+/// Call this after new weights were published.
 pub(super) fn cut_if_moved(rollout: &mut Rollout, now: LogTime, level: FeatureLevel) {
     let Strategy::Bandit(bandit) = &rollout.spec.strategy else { return };
     let start = rollout.slice_around(now).start;
@@ -22,7 +22,7 @@ pub(super) fn cut_if_moved(rollout: &mut Rollout, now: LogTime, level: FeatureLe
     {
         return;
     }
-    // The oldest epoch stands in for a forgotten one.
+    // The oldest epoch substitutes for one that is no longer kept.
     let at_start =
         rollout.epochs.iter().rfind(|epoch| epoch.since <= start).or_else(|| rollout.epochs.first());
     let Some((before, after)) = at_start.zip(rollout.epochs.last()) else { return };

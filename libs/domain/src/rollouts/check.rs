@@ -29,12 +29,12 @@ pub const CLICKS_SINCE: FeatureLevel = FeatureLevel::new(17);
 pub const EVENT_GUARDRAILS_SINCE: FeatureLevel = FeatureLevel::new(19);
 /// Rewards are counted in units of 2⁻²⁴ and may take 48 bits.
 const REWARD_MAX: Micro = Micro((1 << 24) * 1_000_000);
-/// Most labels of one reward.
+/// Maximum number of labels of one reward.
 pub const LABELS_MAX: usize = 256;
 /// The most labelled rows that a gate on quality may wait for. No more are replayed for a comparison.
 pub const QUALITY_LABELS_MAX: u64 = 100_000;
 
-/// A problem with one field of a plan. New ones stand last, and need a feature level.
+/// A problem with one field of a plan. Add new variants at the end. They need a feature level.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, thiserror::Error)]
 pub enum SpecProblem {
     /// The inputs or outputs of the version differ from those of the stable one.
@@ -47,7 +47,7 @@ pub enum SpecProblem {
         /// Name of the first input or output that differs.
         tensor: String,
     },
-    /// The stable version must have the whole route before a rollout begins.
+    /// The stable version must have all traffic before a rollout begins.
     #[error(
         "version '{stable}' has {}.{:04} % of the route and must have all of it before a rollout begins; set it with `starling route set`",
         .weight_ppm / 10_000, .weight_ppm % 10_000
@@ -158,7 +158,7 @@ fn owns_all(model: &Model, route: &Route, spec: &RolloutSpec) -> Result<(), Prob
     ))
 }
 
-/// Checks everything in a plan that does not depend on its model. Returns the path of the wrong field.
+/// Checks everything in a plan that does not depend on its model. Returns the path of the invalid field.
 pub fn check_plan(spec: &RolloutSpec) -> Result<(), (String, SpecProblem)> {
     let name = spec.model.clone();
     let next_ordinal = Ordinal::default();
@@ -284,8 +284,8 @@ fn check_candidate(
     check_signature(model, stable, to, field, level)
 }
 
-/// Whether callers send the inputs that only the new version takes is checked before the log, because it depends on
-/// their recent requests and on lookups.
+/// Whether callers send the inputs that only the new version takes is checked before the command is proposed,
+/// because it depends on their recent requests and on lookups.
 fn check_signature(
     model: &Model,
     stable: Ordinal,
@@ -439,7 +439,7 @@ fn nothing_to_look_at(test: &GateTest, strategy: &Strategy) -> Option<&'static s
     };
     match test {
         GateTest::Agreement { .. } if !copies => Some("shadow"),
-        // The answers of a shadow reach no client, so nobody can reward them.
+        // The responses of a shadow reach no client, so they get no rewards.
         GateTest::RewardDifference { .. } if matches!(strategy, Strategy::Shadow { .. }) => Some("rewards"),
         GateTest::Quality { .. } if matches!(strategy, Strategy::AbTest(_) | Strategy::Bandit(_)) => {
             Some("single candidate")

@@ -1,4 +1,4 @@
-//! Commands about rollouts, from people and from the leader's controller, and the events that they cause.
+//! Commands about rollouts, from users and from the leader's controller, and the events that they cause.
 
 use serde::Serialize;
 
@@ -16,7 +16,7 @@ pub enum RolloutCommand {
     Start {
         name: RolloutName,
         spec: Box<RolloutSpec<VersionRef>>,
-        /// If true, a finished rollout with this name runs anew.
+        /// If true, a finished rollout with this name runs again.
         again: bool,
     },
     /// Pauses a rollout. Gates can still roll it back.
@@ -28,15 +28,15 @@ pub enum RolloutCommand {
         name: RolloutName,
     },
     /// Approves a stage that waits for it: the stage ends as soon as its gates pass. If the stage does not
-    /// wait for approval, if it is held, or with `full`, it ends now, whatever the gates say.
+    /// wait for approval, if it is held, or with `full`, it ends now, regardless of the gates.
     Promote {
         name: RolloutName,
         /// Skips all remaining stages.
         full: bool,
-        /// Version that gets the whole route. Experiments require it, other strategies refuse it.
+        /// Version that gets all traffic. Experiments require it, other strategies refuse it.
         winner: Option<VersionRef>,
     },
-    /// Gives the whole route back to the stable version.
+    /// Gives all traffic back to the stable version.
     Abort {
         name: RolloutName,
         /// Reason for the event history.
@@ -49,7 +49,7 @@ pub enum RolloutCommand {
     /// Replaces the arms of an experiment.
     SetArms {
         name: RolloutName,
-        /// All arms; their weights sum to the whole.
+        /// All arms; their weights sum to 100%.
         arms: Vec<Arm<VersionRef>>,
     },
     /// Drops the rewards of decisions that were made in a span of time.
@@ -60,11 +60,11 @@ pub enum RolloutCommand {
         /// Last moment, in log time.
         to: LogTime,
     },
-    /// Does what a person asks for who has looked at the rollout. It is refused if the rollout has changed
-    /// since.
+    /// Applies a user's action to the rollout. It is refused if the rollout has changed since the user read
+    /// it.
     Steer {
         name: RolloutName,
-        /// Revision that the person has seen.
+        /// Revision that the user has seen.
         expected_revision: LogIndex,
         act: Steering,
     },
@@ -78,7 +78,7 @@ pub enum RolloutCommand {
     RollBack {
         step: StepHeader,
     },
-    /// Sent by the controller when a person has to decide.
+    /// Sent by the controller when a user has to decide.
     Hold {
         step: StepHeader,
     },
@@ -90,13 +90,13 @@ pub enum RolloutCommand {
     /// Sent by the controller when gates of some arms have failed. These arms get no more traffic.
     Quarantine {
         step: StepHeader,
-        /// Arms to take out. The stable one is ignored.
+        /// Arms to quarantine. The stable one is ignored.
         arms: Vec<Ordinal>,
     },
     /// Sent by the controller when the rollout is over.
     Conclude {
         step: StepHeader,
-        /// Arm that gets the whole route; `None` gives it to the stable version.
+        /// Arm that gets all traffic; `None` gives it to the stable version.
         winner: Option<Ordinal>,
     },
     RecordFeedback(FeedbackDelta),
@@ -109,7 +109,8 @@ pub enum RolloutCommand {
     },
 }
 
-/// Ways in which a person steers an existing rollout. Each has a command of its own, which asks for no revision.
+/// Actions that a user can take on an existing rollout. Each also has its own command, which requires no
+/// revision.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Steering {
     Pause,
@@ -120,7 +121,7 @@ pub enum Steering {
 }
 
 impl Steering {
-    /// The command that does the same whatever has changed.
+    /// The equivalent command without a revision check.
     pub fn command(self, name: RolloutName) -> RolloutCommand {
         match self {
             Self::Pause => RolloutCommand::Pause { name },
@@ -139,9 +140,9 @@ pub struct StepHeader {
     /// Revision that the controller has seen. The step is refused if the rollout has changed since, so a step
     /// happens once even if the leader changes.
     pub expected_revision: LogIndex,
-    /// Reason, for people.
+    /// Human-readable reason.
     pub why: String,
-    /// Numbers that caused the step.
+    /// Measurements that caused the step.
     pub evidence: Vec<Measure>,
 }
 
@@ -183,7 +184,7 @@ pub enum RolloutEvent {
     RolloutResumed {
         name: RolloutName,
     },
-    /// A person approved the end of the current stage.
+    /// A user approved the end of the current stage.
     RolloutApproved {
         name: RolloutName,
     },
@@ -191,26 +192,26 @@ pub enum RolloutEvent {
         name: RolloutName,
         stage: u32,
         weights: Weights,
-        /// Reason, for people.
+        /// Human-readable reason.
         why: String,
-        /// Numbers that caused the step; empty if a person took it.
+        /// Measurements that caused the step; empty if a user took it.
         evidence: Vec<Measure>,
     },
-    /// The rollout waits for a person.
+    /// The rollout waits for a user.
     RolloutHeld {
         name: RolloutName,
-        /// Reason, for people.
+        /// Human-readable reason.
         why: String,
-        /// Numbers that caused the step.
+        /// Measurements that caused the step.
         evidence: Vec<Measure>,
     },
     /// The weights of a bandit changed.
     RolloutPublished {
         name: RolloutName,
         weights: Weights,
-        /// Reason, for people.
+        /// Human-readable reason.
         why: String,
-        /// Numbers that caused the step.
+        /// Measurements that caused the step.
         evidence: Vec<Measure>,
     },
     RolloutFinished {
@@ -218,9 +219,9 @@ pub enum RolloutEvent {
         ending: RolloutOutcome,
         /// New weights of the route.
         weights: Weights,
-        /// Reason, for people.
+        /// Human-readable reason.
         why: String,
-        /// Numbers that caused the step; empty if a person took it.
+        /// Measurements that caused the step; empty if a user took it.
         evidence: Vec<Measure>,
     },
     /// The arms of an experiment were replaced.
@@ -229,16 +230,16 @@ pub enum RolloutEvent {
         arms: Vec<Arm>,
         weights: Weights,
     },
-    /// Arms were taken out because their gates failed.
+    /// Arms were quarantined because their gates failed.
     RolloutArmsQuarantined {
         name: RolloutName,
-        /// The arms that were taken out, in order of ordinal.
+        /// The arms that were quarantined, sorted by ordinal.
         arms: Vec<Ordinal>,
         /// New weights of the route.
         weights: Weights,
-        /// Reason, for people.
+        /// Human-readable reason.
         why: String,
-        /// Numbers that caused the step.
+        /// Measurements that caused the step.
         evidence: Vec<Measure>,
     },
     /// Rewards of some slices were dropped.

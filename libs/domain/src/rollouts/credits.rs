@@ -7,33 +7,34 @@ use super::super::decision::DecisionNumber;
 use super::super::{LogTime, MetricName, NodeId};
 use crate::codec::{Decode, Encode};
 
-/// Most runs of rewarded and retracted decisions in one delta. They keep a log entry small, whatever the
-/// numbers are.
+/// Maximum number of runs of rewarded and retracted decisions in one delta. They keep a log entry small,
+/// whatever the numbers are.
 pub const CREDITS_PER_DELTA_MAX: usize = 131_072;
-/// Most times in one delta at which decisions were counted.
+/// Maximum number of timestamps in one delta at which decisions were counted.
 pub const TIMES_PER_DELTA_MAX: usize = 1_024;
 
 /// The decisions of one node that a delta credits.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize)]
 pub struct Credits {
-    /// The node that made the decisions: the sender of the delta, or a removed node that it answers for.
+    /// The node that made the decisions: the sender of the delta, or a removed node that it is responsible
+    /// for.
     pub home: NodeId,
     /// Newest decision that earlier deltas may have credited.
     pub before: DecisionNumber,
     /// Newest decision that this delta or an earlier one may have credited.
     pub newest: DecisionNumber,
-    /// Credited decisions by life and metric.
+    /// Credited decisions by boot and metric.
     pub lives: Vec<CreditsOfLife>,
     /// Times at which decisions were counted, if the plan depends on them; the oldest first.
     pub times: Vec<CountedUntil>,
 }
 
-/// Credited decisions from one life of a node, for one metric.
+/// Credited decisions from one boot of a node, for one metric.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize)]
 pub struct CreditsOfLife {
-    /// Number of the node's start after which the decisions were made.
+    /// The node's boot number at the time of the decisions.
     pub boot: u32,
-    /// Name of the metric in feedback; `None` for the metric that decides.
+    /// Name of the metric in feedback; `None` for the primary metric.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub metric: Option<MetricName>,
     /// Decisions that have their reward.
@@ -54,7 +55,7 @@ pub struct CountedUntil {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RangeSet(Vec<(u64, u64)>);
 
-/// Shows a run of one number as that number, because most runs are, and thousands are shown at once.
+/// Serializes a run of one number as that number, because most runs are, and thousands are shown at once.
 #[derive(Serialize)]
 #[serde(untagged)]
 enum ShownRun {

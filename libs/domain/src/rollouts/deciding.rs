@@ -119,7 +119,7 @@ fn promote(state: &State, name: &RolloutName, full: bool, winner: Option<&Versio
     Ok(advanced(name, next, weights, BY_A_PERSON, &[]))
 }
 
-/// Approves a stage that waits for a person and is not held. The stage ends once its gates pass, since an
+/// Approves a stage that waits for a user and is not held. The stage ends once its gates pass, since an
 /// approval does not overrule them. `None` if there is nothing to approve.
 fn approve(rollout: &Rollout) -> Option<Vec<Event>> {
     if !rollout.current_stage()?.until_approved || matches!(rollout.phase, RolloutPhase::Held { .. }) {
@@ -300,7 +300,7 @@ fn record_feedback(state: &State, delta: &FeedbackDelta) -> DecideResult {
         let what = "the number of decisions of one delta of rewards".to_owned();
         return Err(Rejection::LimitReached { what, limit: CREDITS_PER_DELTA_MAX as u64 });
     }
-    // A node that rightly answered for another is never refused here: see `succession`.
+    // A valid successor of a removed node is never refused here: see `succession`.
     if let Some(credits) = delta.credits.iter().find(|credits| !state.answers_for(delta.node, credits.home)) {
         return Err(Rejection::UnknownNode(credits.home));
     }
@@ -315,7 +315,7 @@ fn record_feedback(state: &State, delta: &FeedbackDelta) -> DecideResult {
 
 impl Rollout {
     /// Whether the rollout was started with this plan, except for arms that were changed later. If a version
-    /// in the plan no longer exists, it is assumed to be the one that the rollout has in its place: a
+    /// in the plan no longer exists, it is assumed to be the one that the rollout has in that role: a
     /// manifest of a finished rollout stays in git for longer than the versions that it names.
     fn was_asked_for(&self, model: &Model, spec: &RolloutSpec<VersionRef>) -> bool {
         let mut in_place = Vec::new();
@@ -363,8 +363,8 @@ pub(super) fn rollout_of_step<'a>(state: &'a State, step: &StepHeader) -> Result
     Ok(rollout)
 }
 
-/// Refuses what a person wants who has not seen the newest changes. New weights of a bandit come all the time
-/// and do not count.
+/// Refuses the action of a user who has not seen the newest changes. A bandit's weight updates are frequent,
+/// and do not count as changes.
 fn require_as_seen(rollout: &Rollout, expected: LogIndex) -> Result<(), Rejection> {
     let is_adapting =
         matches!((&rollout.spec.strategy, &rollout.phase), (Strategy::Bandit(_), RolloutPhase::Running));
@@ -451,7 +451,7 @@ fn model_of<'a>(state: &'a State, rollout: &Rollout) -> Result<&'a Model, Reject
     model.map(|model| &**model).ok_or_else(|| Rejection::UnknownModel(rollout.spec.model.clone()))
 }
 
-/// Ends the rollout after its last stage. The candidate gets the whole route, unless it was only compared.
+/// Ends the rollout after its last stage. The candidate gets all traffic, unless it was only compared.
 fn last_stage_over(state: &State, rollout: &Rollout, reason: &str, evidence: &[Measure]) -> Vec<Event> {
     let promoted = |to| finished(&rollout.name, RolloutOutcome::Promoted, whole(to), reason, evidence);
     match &rollout.spec.strategy {
@@ -476,7 +476,7 @@ fn retire_blue(state: &State, rollout: &Rollout) -> Option<Event> {
         .then(|| Event::Model(ModelEvent::VersionRetired { model: model.clone(), ordinal: version.ordinal }))
 }
 
-/// Ends an experiment. The winning arm gets the whole route.
+/// Ends an experiment. The winning arm gets all traffic.
 fn won(rollout: &Rollout, winner: Ordinal, reason: &str, evidence: &[Measure]) -> Vec<Event> {
     let ending =
         if winner == rollout.stable() { RolloutOutcome::Completed } else { RolloutOutcome::Promoted };

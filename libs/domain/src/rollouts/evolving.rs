@@ -87,7 +87,7 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
         }
         RolloutEvent::RolloutArmsSet { name, arms, weights } => {
             touch(state, context, name, |rollout| {
-                // The person who sets the arms has seen which ones were taken out.
+                // The user who sets the arms has seen which ones were quarantined.
                 rollout.quarantined.clear();
                 match &mut rollout.spec.strategy {
                     Strategy::AbTest(experiment) => experiment.arms.clone_from(arms),
@@ -109,8 +109,8 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
             let by_decision = is_by_decision(state);
             touch(state, context, name, |rollout| {
                 if by_decision && *last_slice >= rollout.slice_of(now) {
-                    // Without the cut, rewards that are taken back later in the present slice would reduce
-                    // good rewards that are still to come.
+                    // Without a new slice, later retractions in the current slice would be subtracted from
+                    // valid rewards that are still to arrive.
                     rollout.learning.cut(now);
                 }
                 let present = rollout.slice_of(now);
@@ -230,7 +230,7 @@ fn enter_stage(state: &mut State, context: &EntryContext, name: &RolloutName, we
     fence::prepare(state, context, &model, weights);
 }
 
-/// Called when prepared weights come into force. The time of their stage begins now.
+/// Called when prepared weights take effect. The time of their stage begins now.
 pub(in super::super) fn stage_in_force(state: &mut State, context: &EntryContext, model: &ModelName) {
     let Some(owner) = state.rollouts.owner_of(model) else { return };
     let name = owner.name.clone();

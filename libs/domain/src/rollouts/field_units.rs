@@ -1,4 +1,4 @@
-//! Writes numbers of a plan as people write them in its manifest.
+//! Writes numbers of a plan as users write them in its manifest.
 
 pub(super) fn as_written(field: &str, number: i64) -> String {
     let name = field.rsplit('.').next().unwrap_or(field);

@@ -12,25 +12,25 @@ use super::credits::Credits;
 use crate::codec::{Decode, Encode};
 
 pub const SUMS_PER_DELTA_MAX: usize = 4_096;
-/// Most recent slices of one rollout that are told apart; older ones are merged into one.
+/// Maximum number of recent slices that one rollout keeps separate; older ones are merged into one.
 pub const SLICES_MAX: u32 = 1_024;
 /// Replaces [`SLICES_MAX`] if rewards are summed by cluster of units, for all metrics together. An arm then
 /// has at most 65,536 sums while its weights stay, which is 4 MB of a snapshot.
 pub const CLUSTERED_SLICES_MAX: u32 = 256;
-/// Recent slices of a finished bandit that stay apart, because older rewards count less. For other
-/// finished rollouts all slices are merged, because nobody can drop rewards from them any more.
+/// Recent slices of a finished bandit that stay separate, because older rewards count less. For other
+/// finished rollouts all slices are merged, because their rewards can no longer be dropped.
 pub(super) const SLICES_AFTER_END: u32 = 64;
-/// Most separate spans of time in one rollout whose rewards were dropped.
+/// Maximum number of separate spans of time in one rollout whose rewards were dropped.
 pub const DROPPED_MAX: usize = 256;
-/// Index of the metric that decides. Guardrails count from 1, in the order of the plan.
+/// Index of the primary metric. Guardrails count from 1, in the order of the plan.
 pub const PRIMARY: u8 = 0;
-/// Stands for no metric: the sums count the requests that an arm has answered, by the time of the decision.
+/// A pseudo-metric whose sums count the requests that an arm has served, by the time of the decision.
 pub const DECISIONS: u8 = u8::MAX;
 /// Largest absolute value of the sums in one cell. It is far below the limit of `i128`, so no order of
 /// additions overflows.
 pub const SUM_MAGNITUDE_MAX: i128 = 1 << 120;
 
-/// Rewards that one node learnt since its last delta. A delta counts once, whichever node proposes it and
+/// Rewards that one node received since its last delta. A delta counts once, whichever node proposes it and
 /// however often.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct FeedbackDelta {
@@ -55,14 +55,14 @@ pub struct RewardSum {
     pub arm: Ordinal,
     /// Epoch of the decisions. For a bandit it may be any epoch of the run.
     pub epoch: Epoch,
-    /// Hash of the unit; 0 if clusters are not told apart.
+    /// Hash of the unit; 0 if rewards are not summed by cluster.
     pub cluster: u8,
     /// Slice of log time in which the decisions were made.
     pub slice: u32,
     /// [`PRIMARY`], the index of a guardrail, or [`DECISIONS`].
     #[serde(skip_serializing_if = "is_primary")]
     pub metric: u8,
-    /// Negative if rewards are taken back.
+    /// Negative if rewards are retracted.
     pub totals: RewardTotals,
 }
 
@@ -108,7 +108,7 @@ pub struct RewardCell {
     /// Slice in which the decisions were made; 0 for merged slices.
     pub slice: u32,
     pub arm: Ordinal,
-    /// Index of the weights in force.
+    /// Index of the weights in effect.
     pub stratum: u32,
     /// Hash of the unit.
     pub cluster: u8,
@@ -231,7 +231,7 @@ impl Learning {
         self.refuse_slices(first, last.min(present.saturating_sub(1)));
     }
 
-    /// Number of rewards in these slices, for the metric that decides.
+    /// Number of rewards in these slices, for the primary metric.
     pub fn count_in(&self, first: u32, last: u32) -> i64 {
         let slices = self.whole_slices(first, last);
         let within = self.cells().filter(|(cell, _)| cell.metric == PRIMARY && slices.contains(&cell.slice));

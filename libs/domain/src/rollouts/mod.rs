@@ -1,8 +1,8 @@
-//! Rollouts: plans that change a route over time, and how far they have come.
+//! Rollouts: plans that change a route over time, and their progress.
 //!
 //! A rollout owns the weights of one model's route from its start to its end. At both ends a single version
-//! has the whole route, so each run can salt its draws anew, and still no client changes its version without
-//! need.
+//! has all traffic, so each run can use a new hash salt without moving any client to another version
+//! needlessly.
 
 mod bandit_slices;
 mod check;
@@ -59,34 +59,35 @@ use learning::{CLUSTERED_SLICES_MAX, SLICES_MAX};
 use spec::{Arm, Micro, Millis, Strategy};
 
 pub const ACTIVE_MAX: usize = 10_000;
-/// This many finished rollouts are recent. It is also the most that one model keeps. The event history has all of them.
+/// Number of finished rollouts that count as recent, and the most that one model keeps. The event history has
+/// all of them.
 pub const FINISHED_KEPT_MAX: usize = 1_000;
 /// Feature level from which a finished rollout that is no longer recent stays as long as one of its candidates.
 pub const DECISIONS_KEPT_SINCE: FeatureLevel = FeatureLevel::new(18);
-/// Most epochs of one rollout whose decisions can still be credited.
+/// Maximum number of epochs of one rollout whose decisions can still be credited.
 pub const EPOCHS_KEPT_MAX: usize = 256;
-/// Most intervals in the tables of these epochs together, so that a thousand bandits fit into memory and into
-/// a snapshot. The newest epoch is always kept.
+/// Maximum number of intervals in the tables of these epochs together, so that a thousand bandits fit into
+/// memory and into a snapshot. The newest epoch is always kept.
 pub const INTERVALS_KEPT_MAX: usize = 8_192;
-/// Most different weights that one experiment may have.
+/// Maximum number of distinct weights that one experiment may have.
 pub const STRATA_MAX: usize = 256;
-/// Most numbers that one step may name.
+/// Maximum number of measurements that one step may cite.
 pub const EVIDENCE_MAX: usize = 64;
-/// Feature level from which plans and steps have their second form, a single arm can be taken out, and blue
-/// is retired.
+/// Feature level from which plans and steps have their second format, a single arm can be quarantined, and
+/// blue is retired.
 pub const SECOND_FORM_SINCE: FeatureLevel = FeatureLevel::new(5);
-/// Feature level from which deltas of rewards name their decisions, so that another node can answer for a
+/// Feature level from which deltas of rewards name their decisions, so that another node can take over from a
 /// removed one.
 pub const SUCCESSORS_SINCE: FeatureLevel = FeatureLevel::new(6);
 /// Feature level from which a reward belongs to the time of its decision, whenever it arrives. Decision ids
 /// contain that time, a bandit takes rewards of all its epochs, and rewards that were dropped for a time stay
 /// dropped.
 pub const BY_DECISION_SINCE: FeatureLevel = FeatureLevel::new(7);
-/// Feature level from which people can ask for a change of the rollout as they have seen it.
+/// Feature level from which a user's action can be conditional on the rollout's revision.
 pub const STEERING_SINCE: FeatureLevel = FeatureLevel::new(9);
 pub const WHY_CHARACTERS_MAX: usize = 1_000;
 
-/// Weights of versions, in order of ordinal and without zeroes. They sum to the whole.
+/// Weights of versions, sorted by ordinal and without zeroes. They sum to 100%.
 pub type Weights = Vec<(Ordinal, PartsPerMillion)>;
 
 /// A plan and its progress.
@@ -96,7 +97,7 @@ pub struct Rollout {
     pub spec: RolloutSpec,
     pub started_by: Principal,
     /// Index of the log entry that started the rollout. It distinguishes runs with the same name, and salts
-    /// their draws.
+    /// their traffic assignment.
     pub started_at: LogIndex,
     /// Start in log time.
     pub started: LogTime,
@@ -111,13 +112,13 @@ pub struct Rollout {
     /// Start of the current stage in log time, moved forward by each pause. An approval resets it, because
     /// the stage could not end before.
     pub stage_since: LogTime,
-    /// True if a person has approved the end of the current stage.
+    /// True if a user has approved the end of the current stage.
     pub approved: bool,
     /// Weights of the route before the rollout.
     pub before: Weights,
     /// Weights of the route after the rollout; empty until it is over.
     pub after: Weights,
-    /// Arms that a gate has taken out. They get no traffic, and keep their rewards.
+    /// Arms that a gate has quarantined. They get no traffic, and keep their rewards.
     pub quarantined: BTreeSet<Ordinal>,
     pub evidence: Vec<Measure>,
     /// The verdicts of quality gates, each with the stage in which it was made.
@@ -133,20 +134,20 @@ pub struct Rollout {
 #[serde(rename_all = "camelCase")]
 pub enum RolloutPhase {
     Running,
-    /// A person has paused the rollout; its gates are still checked.
+    /// A user has paused the rollout; its gates are still checked.
     Paused {
         by: Principal,
         /// Start of the pause in log time.
         since: LogTime,
     },
-    /// The rollout waits for a person, because its gates are inconclusive or its plan says so.
+    /// The rollout waits for a user, because its gates are inconclusive or its plan requires it.
     Held {
         why: String,
     },
     /// The rollout is over, and no longer owns the route.
     Finished {
         ending: RolloutOutcome,
-        /// Reason, as given by the person or controller that ended the rollout.
+        /// Reason, as given by the user or controller that ended the rollout.
         why: String,
         /// End by the leader's wall clock.
         at: WallTime,
@@ -156,25 +157,25 @@ pub enum RolloutPhase {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Encode, Decode, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub enum RolloutOutcome {
-    /// A candidate has the whole route.
+    /// A candidate has all traffic.
     Promoted,
-    /// Gates gave the whole route back to the stable version.
+    /// Gates gave all traffic back to the stable version.
     RolledBack,
-    /// A person gave the whole route back to the stable version.
+    /// A user gave all traffic back to the stable version.
     Aborted,
-    /// The rollout was promoted, and a person then restored the weights from before it.
+    /// The rollout was promoted, and a user then restored the weights from before it.
     Undone,
     /// The rollout ended without a change: a shadow was compared, or a test had no winner.
     Completed,
 }
 
-/// A number that caused a step.
+/// A measurement that caused a step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Measure {
     /// Name of the metric: `errorRate`, `latencyP99`, `agreement`, `rewardDifference`, `probabilityBest`, …
     pub what: String,
-    /// The version that was measured; `None` for the whole rollout.
+    /// The version that was measured; `None` for the entire rollout.
     pub version: Option<Ordinal>,
     pub value: Micro,
     /// Lower confidence bound.
@@ -190,7 +191,7 @@ pub struct Measure {
 }
 
 impl Measure {
-    /// Whether members of feature level 4 can read it.
+    /// Whether members of feature level 4 can read this measurement.
     pub fn fits_feature_level_4(&self) -> bool {
         self.threshold.is_none() && self.alpha.is_none()
     }
@@ -212,13 +213,13 @@ impl Rollout {
         matches!(self.phase, RolloutPhase::Finished { .. })
     }
 
-    /// The version that gets the whole route back if the rollout fails.
+    /// The version that gets all traffic back if the rollout fails.
     pub fn stable(&self) -> Ordinal {
         self.spec.from
     }
 
-    /// Salt for the draws of this run. A purpose is added to it: one draw decides whether a request takes
-    /// part, another one decides its arm.
+    /// Salt for the traffic assignment of this run. A purpose is added to it: one hash decides whether a
+    /// request takes part, another one decides its arm.
     pub fn salt(&self) -> String {
         format!("{}@{}", self.name, self.started_at)
     }
@@ -229,7 +230,7 @@ impl Rollout {
         self.spec.enrolment()
     }
 
-    /// Whether the stable version answers requests that the candidate fails.
+    /// Whether the stable version serves requests that the candidate fails.
     pub fn retries_on_stable(&self) -> bool {
         self.spec.retry_on_stable
     }
@@ -247,7 +248,7 @@ impl Rollout {
         (self.spec.candidate() == Some(&version)).then_some("candidate")
     }
 
-    /// Every version that may get traffic or copies from the rollout, in order of ordinal.
+    /// Every version that may get traffic or copies from the rollout, sorted by ordinal.
     pub fn versions(&self) -> Vec<Ordinal> {
         let arms = self.spec.arms().iter().map(|arm| arm.version);
         let mut versions: Vec<Ordinal> =
@@ -314,7 +315,8 @@ impl Rollout {
                 Millis((half_life / 8).min(waiting).clamp(1_000, HOUR))
             }
             Strategy::AbTest(experiment) => Millis(match experiment.metric.missing {
-                // It has no upper limit, because a slice that still waits for rewards must never be merged.
+                // The length has no upper limit, because a slice that still waits for rewards must never be
+                // merged.
                 Some(missing) => missing.after.0 / 4,
                 None => (experiment.max_duration.0 / 64).max(MINUTE),
             }),
@@ -323,7 +325,7 @@ impl Rollout {
     }
 
     /// Number of the slice that contains a moment, from 1. Slice 0 holds everything that is too old to be
-    /// told apart.
+    /// kept separate.
     pub fn slice_of(&self, now: LogTime) -> u32 {
         let slices = u32::try_from(self.whole_slices_until(now)).unwrap_or(u32::MAX - 1) + 1;
         slices.saturating_add(self.learning.cuts_until(now))
@@ -343,7 +345,7 @@ impl Rollout {
         since / self.slice().as_micros().max(1)
     }
 
-    /// Number of slices that are told apart, whatever they hold. It is smaller if rewards are summed by
+    /// Number of slices that are kept separate, whatever they hold. It is smaller if rewards are summed by
     /// cluster and there are several metrics, because each slice then has many sums.
     fn slices_kept(&self) -> u32 {
         let further = match &self.spec.strategy {
@@ -384,7 +386,7 @@ pub struct Rollouts {
     by_name: OrdMap<RolloutName, Arc<Rollout>>,
     /// Names of the rollouts that are not over, by model.
     owners: OrdMap<ModelName, RolloutName>,
-    /// The others, in the order of their last change.
+    /// The finished rollouts, in the order of their last change.
     finished: OrdSet<(LogIndex, RolloutName)>,
     by_model: OrdMap<ModelName, OrdSet<RolloutName>>,
     /// Sequence number of the last delta from each node.
@@ -396,7 +398,7 @@ pub struct Rollouts {
 }
 
 impl Rollouts {
-    /// All rollouts in order of name.
+    /// All rollouts sorted by name.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Rollout>> {
         self.by_name.values()
     }
@@ -405,12 +407,12 @@ impl Rollouts {
         self.by_name.get(name)
     }
 
-    /// In order of name.
+    /// Sorted by name.
     pub fn for_model(&self, model: &str) -> impl Iterator<Item = &Arc<Rollout>> + use<'_> {
         self.by_model.get(model).into_iter().flatten().filter_map(|name| self.by_name.get(name))
     }
 
-    /// The active rollouts and the last [`FINISHED_KEPT_MAX`] finished ones, in order of name.
+    /// The active rollouts and the last [`FINISHED_KEPT_MAX`] finished ones, sorted by name.
     pub fn recent(&self) -> impl Iterator<Item = &Arc<Rollout>> {
         let finished = self.finished.iter().rev().take(FINISHED_KEPT_MAX).map(|(_, name)| name);
         BTreeSet::from_iter(finished.chain(self.owners.values()))
@@ -423,12 +425,12 @@ impl Rollouts {
         self.by_name.get(self.owners.get(model)?)
     }
 
-    /// Rollouts that are not over, in order of model.
+    /// Rollouts that are not over, sorted by model.
     pub fn active(&self) -> impl Iterator<Item = &Arc<Rollout>> {
         self.owners.values().filter_map(|name| self.by_name.get(name))
     }
 
-    /// Names of the models whose rollouts began, changed or ended since an older state.
+    /// Names of the models whose rollouts started, changed or ended since an older state.
     pub(crate) fn changed_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = &'a ModelName> {
         crate::changes::differences(&older.by_name, &self.by_name).map(|(_, rollout)| &rollout.spec.model)
     }
@@ -438,7 +440,7 @@ impl Rollouts {
         self.owners.len()
     }
 
-    /// Sequence number of the last delta of a node's rewards; 0 if none has come.
+    /// Sequence number of the last delta of a node's rewards; 0 if none was received.
     pub fn feedback_mark(&self, node: NodeId) -> u64 {
         self.feedback_marks.get(&node).copied().unwrap_or(0)
     }
@@ -465,7 +467,7 @@ impl Rollouts {
     }
 
     /// Log index of the last delta that named its decisions. A successor reads the deltas from here, and can
-    /// tell whether the event history still has all of them.
+    /// determine whether the event history still has all of them.
     pub fn newest_delta(&self) -> Option<LogIndex> {
         self.newest_delta
     }
@@ -534,7 +536,7 @@ impl Rollouts {
         }
     }
 
-    /// Called when no node answers for this one any more.
+    /// Called when no node is responsible for this one any more.
     pub(super) fn forget_credited(&mut self, home: NodeId) {
         self.credited.remove(&home);
     }

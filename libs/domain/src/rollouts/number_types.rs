@@ -4,7 +4,7 @@ use super::{NEW_INPUTS_SINCE, first_conflict, first_difference};
 use crate::models::{DataType, NameFinder, OutputClasses};
 use crate::{FeatureLevel, Signature, Version};
 
-/// Feature level from which nodes convert an input to the type of the version that answers.
+/// Feature level from which nodes convert an input to the type of the serving version.
 pub const NUMBER_TYPES_SINCE: FeatureLevel = FeatureLevel::new(17);
 
 /// Finds a tensor in which the second signature breaks the callers of the first.

@@ -13,7 +13,7 @@ use crate::codec::{Decode, Encode};
 pub const QUALITY_GATES_SINCE: FeatureLevel = FeatureLevel::new(16);
 pub const VERDICT_REASONS_SINCE: FeatureLevel = FeatureLevel::new(17);
 
-/// The metrics of which it is clear whether more is better. New ones stand last.
+/// Metrics for which it is known whether higher is better. Add new variants at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub enum GateMetric {
@@ -32,7 +32,7 @@ pub enum GateMetric {
     Ndcg,
     Mrr,
     HitRate,
-    /// The model's `quality` says how it is computed, and whether more is better.
+    /// The model's `quality` specifies how it is computed, and whether more is better.
     Custom(CustomMetricName),
 }
 
@@ -56,7 +56,7 @@ impl GateMetric {
         ("hitRate", Self::HitRate),
     ];
 
-    /// Its number in the admin API. All custom metrics have the one after [`Self::ALL`].
+    /// The metric's number in the admin API. All custom metrics have the one after [`Self::ALL`].
     pub fn number(self) -> usize {
         Self::ALL.iter().position(|(_, metric)| *metric == self).unwrap_or(Self::ALL.len())
     }
@@ -82,14 +82,14 @@ pub enum QualityOutcome {
     Inconclusive,
 }
 
-/// The reason for a verdict, if its numbers do not show it. New ones stand last.
+/// The reason for a verdict, if its numbers do not show it. Add new variants at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub enum VerdictReason {
     /// The candidate makes the metric undefined, so the numbers mean nothing.
     UndefinedMetric,
     UnevenCoverage,
-    /// So many rows count with the worst prediction, because the candidate could not score them.
+    /// This many rows count with the worst prediction, because the candidate could not score them.
     UnscoredRows(u64),
 }
 

@@ -1,4 +1,4 @@
-//! Takes arms out of an experiment when their gates fail, and divides their weight.
+//! Quarantines the arms of an experiment whose gates fail, and redistributes their weight.
 
 use std::collections::BTreeSet;
 
@@ -34,7 +34,7 @@ pub(super) fn quarantine(state: &State, step: &StepHeader, arms: &[Ordinal]) -> 
     }))
 }
 
-/// Divides the whole weight among the remaining arms, in their current proportions. The stable version gets
+/// Divides 100% of the weight among the remaining arms, in their current proportions. The stable version gets
 /// the remainder of the division.
 fn shared_among(left: &[Ordinal], rollout: &Rollout, state: &State) -> Weights {
     let whole = u64::from(PartsPerMillion::WHOLE.get());

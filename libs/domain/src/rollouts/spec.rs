@@ -1,6 +1,6 @@
 //! The plan of a rollout: its strategy, its gates, and the reaction to gates that fail or stay inconclusive.
 //!
-//! `V` identifies a version: a reference as people write it, an ordinal once the plan is accepted.
+//! `V` identifies a version: a reference as users write it, an ordinal once the plan is accepted.
 
 use std::str::FromStr;
 
@@ -14,16 +14,16 @@ use super::quality::GateMetric;
 use crate::codec::{Decode, Encode};
 
 pub const ARMS_MAX: usize = 32;
-/// Most steps of one blue/green rollout or canary.
+/// Maximum number of steps of one blue/green rollout or canary.
 pub const STEPS_MAX: usize = 64;
-/// Most gates of one rollout, and of one step.
+/// Maximum number of gates of one rollout, and of one step.
 pub const GATES_MAX: usize = 32;
 pub const WEBHOOKS_MAX: usize = 8;
-/// Most bytes in the URL of a webhook.
+/// Maximum number of bytes in the URL of a webhook.
 pub const WEBHOOK_BYTES_MAX: usize = 1_024;
 pub const GUARDRAILS_MAX: usize = 16;
 pub const GATE_WINDOW: Millis = Millis::from_secs(300);
-/// Most characters in the description of a rollout.
+/// Maximum number of characters in the description of a rollout.
 pub const DESCRIPTION_CHARACTERS_MAX: usize = 1_000;
 /// Feature level from which a rollout can have a description.
 pub const DESCRIPTION_SINCE: FeatureLevel = FeatureLevel::new(9);
@@ -51,7 +51,7 @@ impl Millis {
 #[serde(transparent)]
 pub struct Micro(pub i64);
 
-/// A text for people; empty if there is none.
+/// Human-readable text; empty if there is none.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode, Serialize)]
 #[serde(transparent)]
 pub struct Description(String);
@@ -93,8 +93,7 @@ impl FromStr for Description {
 #[serde(rename_all = "camelCase")]
 pub struct RolloutSpec<V = Ordinal> {
     pub model: ModelName,
-    /// The stable version. It has the whole route when the rollout begins, and gets it back if the rollout
-    /// fails.
+    /// The stable version. It has all traffic when the rollout begins, and gets it back if the rollout fails.
     pub from: V,
     pub strategy: Strategy<V>,
     /// Gates that are checked all the time, also during a pause.
@@ -104,7 +103,7 @@ pub struct RolloutSpec<V = Ordinal> {
     pub on_inconclusive: OnInconclusive,
     /// Longest time for which gates may stay inconclusive, counted from the moment when the stage could end.
     pub inconclusive_after: Millis,
-    /// If true, the stable version answers requests that the candidate fails.
+    /// If true, the stable version serves requests that the candidate fails.
     pub retry_on_stable: bool,
     /// Time between two checks by the leader.
     pub interval: Millis,
@@ -122,10 +121,10 @@ pub struct RolloutSpec<V = Ordinal> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub enum OnFailure {
-    /// The stable version gets the whole route back.
+    /// The stable version gets all traffic back.
     #[default]
     Rollback,
-    /// Weights stay, and a person decides.
+    /// Weights stay, and a user decides.
     Hold,
 }
 
@@ -133,10 +132,10 @@ pub enum OnFailure {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub enum OnInconclusive {
-    /// Weights stay, and a person decides.
+    /// Weights stay, and a user decides.
     #[default]
     Hold,
-    /// The stable version gets the whole route back.
+    /// The stable version gets all traffic back.
     Rollback,
     /// The rollout continues as if the gates had passed.
     Promote,
@@ -145,14 +144,14 @@ pub enum OnInconclusive {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Strategy<V = Ordinal> {
-    /// Green is loaded and validated beside blue, and gets the traffic in steps or at once. Blue stays loaded
-    /// for a while.
+    /// Green is loaded and validated alongside blue, and gets the traffic in steps or at once. Blue stays
+    /// loaded for a while.
     #[serde(rename_all = "camelCase")]
     BlueGreen {
         to: V,
         /// Copies of live traffic that green must handle before it gets any traffic.
         validate: Option<Validation>,
-        /// Green's weights, in order; the last one is the whole.
+        /// Green's weights, in order; the last one is 100%.
         steps: Vec<PartsPerMillion>,
         /// Duration of each step.
         every: Millis,
@@ -162,10 +161,10 @@ pub enum Strategy<V = Ordinal> {
     /// The candidate gets a growing part of the traffic, with gates at every step.
     Canary {
         to: V,
-        /// Steps in order; the last one has the whole weight.
+        /// Steps in order; the last one has 100% of the weight.
         steps: Vec<CanaryStep>,
     },
-    /// The candidate gets copies, and its answers reach no client.
+    /// The candidate gets copies, and its responses reach no client.
     Shadow {
         to: V,
         validation: Validation,
@@ -186,7 +185,7 @@ pub struct Validation {
     pub portion: PartsPerMillion,
     /// Conditions that must all hold; if empty, every request matches.
     pub when: Vec<Condition>,
-    /// Rules by which two answers agree.
+    /// Rules by which two responses agree.
     pub comparison: Comparison,
 }
 
@@ -218,10 +217,10 @@ pub struct Gate {
     pub test: GateTest,
     /// With fewer samples the gate stays inconclusive.
     pub min_samples: u64,
-    /// Probability of a wrong verdict, over all looks at one window together.
+    /// Probability of a wrong verdict, over all evaluations of one window together.
     pub alpha: PartsPerMillion,
-    /// The gate looks at the last requests within this time, and at the whole stage if these are too few to
-    /// tell. With [`WAIT_MAX`] it looks only at the whole stage. Gates on rewards have no window.
+    /// The gate evaluates the last requests within this time, or the entire stage if these are too few for a
+    /// verdict. With [`WAIT_MAX`] it evaluates only the entire stage. Gates on rewards have no window.
     pub window: Millis,
 }
 
@@ -243,7 +242,7 @@ pub enum GateTest {
         quantile: PartsPerMillion,
         max_ratio: Micro,
     },
-    /// Share of a shadow's answers that agree with the live ones.
+    /// Share of a shadow's responses that agree with the live ones.
     Agreement {
         min: PartsPerMillion,
     },
@@ -252,7 +251,8 @@ pub enum GateTest {
         /// Largest shortfall below the stable version's mean.
         max_drop: Micro,
     },
-    /// A metric of model quality, compared with the stable version on the same labelled rows of the whole run.
+    /// A metric of model quality, compared with the stable version on the same labelled rows of the entire
+    /// run.
     Quality {
         metric: GateMetric,
         /// The most by which the candidate may be worse.
@@ -267,7 +267,7 @@ pub struct Arm<V = Ordinal> {
     pub name: ArmName,
     /// Each arm has a different version.
     pub version: V,
-    /// Weight at the start. The weights of all arms sum to the whole.
+    /// Weight at the start. The weights of all arms sum to 100%.
     pub weight: PartsPerMillion,
 }
 
@@ -336,7 +336,7 @@ pub enum Correction {
     BenjaminiHochberg,
 }
 
-/// A metric beside the deciding one, which must not get worse.
+/// A secondary metric that must not get worse.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Guardrail {
@@ -345,7 +345,7 @@ pub struct Guardrail {
     pub reward: Reward,
     /// Limit for how much worse than the control the metric may get.
     pub max_drop: MaxDrop,
-    /// Probability of a wrong verdict, over all looks together.
+    /// Probability of a wrong verdict, over all evaluations together.
     pub alpha: PartsPerMillion,
 }
 
@@ -365,13 +365,13 @@ pub enum MaxDrop {
 pub struct Experiment<V = Ordinal> {
     /// All arms, including the control.
     pub arms: Vec<Arm<V>>,
-    /// The reward that decides.
+    /// The primary metric.
     pub metric: Reward,
-    /// Probability of a wrong verdict, over all looks together.
+    /// Probability of a wrong verdict, over all evaluations together.
     pub alpha: PartsPerMillion,
     /// Correction for comparisons of several arms.
     pub correction: Correction,
-    /// If true, the winner is promoted automatically; otherwise a person promotes it.
+    /// If true, the winner is promoted automatically; otherwise a user promotes it.
     pub decide_automatically: bool,
     /// Share of the traffic that takes part. The rest gets the stable version.
     pub enrolment: PartsPerMillion,
@@ -399,7 +399,7 @@ pub struct Bandit<V = Ordinal> {
     pub publish_every: Millis,
     /// Share of the traffic that takes part. The rest gets the stable version.
     pub enrolment: PartsPerMillion,
-    /// Condition under which the best arm gets the whole route; `None` if the bandit never stops.
+    /// Condition under which the best arm gets all traffic; `None` if the bandit never stops.
     pub stop: Option<StopRule>,
 }
 
@@ -492,7 +492,7 @@ impl<V> RolloutSpec<V> {
         self.gates.iter_mut().chain(steps.iter_mut().flat_map(|step| &mut step.gates))
     }
 
-    /// The reward that decides; `None` for strategies that do not depend on rewards.
+    /// The primary metric; `None` for strategies that do not depend on rewards.
     pub fn reward(&self) -> Option<&Reward> {
         match &self.strategy {
             Strategy::AbTest(experiment) => Some(&experiment.metric),
@@ -512,7 +512,7 @@ impl<V> RolloutSpec<V> {
         }
     }
 
-    /// Empty unless it is an A/B test.
+    /// Empty unless the strategy is an A/B test.
     pub fn guardrails(&self) -> &[Guardrail] {
         if let Strategy::AbTest(experiment) = &self.strategy { &experiment.guardrails } else { &[] }
     }

@@ -9,7 +9,7 @@ use super::spec::{Arm, CanaryStep, Gate, Millis, Pause, RolloutSpec, Strategy, V
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub enum StageKind {
-    /// The candidate gets copies, and its answers reach no client.
+    /// The candidate gets copies, and its responses reach no client.
     Validate,
     /// The candidate gets a part of the traffic.
     Shift,
@@ -23,15 +23,15 @@ pub enum StageKind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stage {
     pub kind: StageKind,
-    /// Weights in order of ordinal, without zeroes. They sum to the whole.
+    /// Weights sorted by ordinal, without zeroes. They sum to 100%.
     pub weights: Vec<(Ordinal, PartsPerMillion)>,
     /// Shadow that is added to the route's own.
     pub shadow: Option<Shadow>,
     /// Shortest duration of the stage.
     pub hold: Millis,
-    /// Smallest number of requests that the candidate must answer, or that must be compared.
+    /// Smallest number of requests that the candidate must serve, or that must be compared.
     pub min_requests: u64,
-    /// If true, a person must approve the end of the stage.
+    /// If true, a user must approve the end of the stage.
     pub until_approved: bool,
     /// Gates of this stage, in addition to the rollout's own.
     pub gates: Vec<Gate>,
@@ -116,7 +116,7 @@ fn experiment_stage(arms: &[Arm]) -> Stage {
     Stage { weights: weights_of(arms), ..Stage::new(StageKind::Experiment) }
 }
 
-/// Weights in order of ordinal, without zeroes.
+/// Weights sorted by ordinal, without zeroes.
 pub(super) fn weights_of(arms: &[Arm]) -> Vec<(Ordinal, PartsPerMillion)> {
     let mut weights: Vec<_> =
         arms.iter().filter(|arm| arm.weight.get() > 0).map(|arm| (arm.version, arm.weight)).collect();

@@ -9,7 +9,7 @@ use crate::{
 
 pub const DECLARED_ROUTES_SINCE: FeatureLevel = FeatureLevel::new(17);
 
-/// In order of label, without zeroes. A label outlasts the deletion of its version, as it does in the manifest.
+/// Sorted by label, without zeroes. A label outlasts the deletion of its version, as it does in the manifest.
 pub type DeclaredWeights = Vec<(VersionLabel, PartsPerMillion)>;
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -38,7 +38,7 @@ pub(super) fn decide(
     Ok(if is_known { vec![] } else { vec![Event::Route(event)] })
 }
 
-/// Weights that are not in force when they are declared have been superseded before.
+/// Weights that are not in effect when they are declared have been superseded before.
 pub(super) fn evolve(state: &mut State, name: &ModelName, weights: &DeclaredWeights) {
     let Some(route) = state.routes.get(name.as_str()) else { return };
     let declared = Some(DeclaredRoute { weights: weights.clone(), is_superseded: true });

@@ -1,6 +1,6 @@
-//! A fence around a route. New weights are prepared on every node before they come into force on any. The log
-//! records from when on no node applies older ones. A node that is cut off from the cluster does what the
-//! fence says.
+//! Atomic traffic switches (fences). New weights are prepared on every node before they take effect on any.
+//! The log records the point from which no node applies older ones. A partitioned node follows the fence's
+//! policy.
 //!
 //! The leader's controller finds out which nodes have acknowledged what, and whose lease has run out. This
 //! module only applies the result.
@@ -14,7 +14,7 @@ use super::super::{
 use super::{Route, RouteEvent, set_weights};
 use crate::codec::{Decode, Encode};
 
-/// Most awaited nodes that one entry names. There may be more of them.
+/// Maximum number of awaited nodes that one entry names. There may be more of them.
 pub const AWAITED_MAX: usize = 16;
 pub const WHY_CHARACTERS_MAX: usize = 300;
 
@@ -25,7 +25,7 @@ pub enum WhenCutOff {
     /// The node continues with the weights that it knows, and names their epoch in responses.
     #[default]
     Freeze,
-    /// The stable version answers all requests.
+    /// The stable version serves all requests.
     StableOnly,
     Refuse,
 }
@@ -37,10 +37,10 @@ pub struct Fence {
     pub since: LogIndex,
     /// No node applies anything older than this entry; 0 if nothing is known.
     pub settled: LogIndex,
-    /// Version that answers on nodes that are cut off and may use only the stable version. A switch back to
-    /// it counts as a rollback.
+    /// Version that serves on partitioned nodes that may use only the stable version. A switch back to it
+    /// counts as a rollback.
     pub stable: Ordinal,
-    /// The next weights, not yet in force on any node.
+    /// The next weights, not yet in effect on any node.
     pub prepared: Option<PreparedWeights>,
     /// Nodes that delay the next step, if they have done so for a while.
     pub waits_for: Vec<PendingNode>,
@@ -51,7 +51,7 @@ pub struct Fence {
 pub struct PreparedWeights {
     /// Log index of the entry that brought the weights.
     pub at: LogIndex,
-    /// Weights in order of ordinal, without zeroes. They sum to the whole.
+    /// Weights sorted by ordinal, without zeroes. They sum to 100%.
     pub weights: Weights,
 }
 
@@ -67,7 +67,7 @@ pub struct PendingNode {
 pub struct FenceAcks {
     /// Nodes that have confirmed the change.
     pub acknowledged: Vec<NodeId>,
-    /// Nodes whose lease has run out, so that they do what the fence says.
+    /// Nodes whose lease has run out, so that they follow the fence's policy.
     pub cut_off: Vec<NodeId>,
 }
 
@@ -110,16 +110,16 @@ pub enum FenceEvent {
         /// `None` if the fence was removed.
         when_cut_off: Option<WhenCutOff>,
     },
-    /// New weights were prepared. They are not yet in force on any node.
+    /// New weights were prepared. They are not yet in effect on any node.
     RoutePrepared {
         model: ModelName,
-        /// Weights in order of ordinal, without zeroes.
+        /// Weights sorted by ordinal, without zeroes.
         weights: Weights,
     },
-    /// The prepared weights are in force from this entry on.
+    /// The prepared weights are in effect from this entry on.
     RouteActivated {
         model: ModelName,
-        /// Weights in order of ordinal, without zeroes.
+        /// Weights sorted by ordinal, without zeroes.
         weights: Weights,
         witnesses: FenceAcks,
     },
@@ -211,8 +211,8 @@ pub(super) fn decide(state: &State, command: &FenceCommand) -> Result<Vec<Event>
     Ok(event.into_iter().map(|event| Event::Route(RouteEvent::Fence(event))).collect())
 }
 
-/// Decides new weights for a fenced route. Weights that give the stable version the whole route, or that are
-/// already in force, take effect at once. Others are prepared first.
+/// Decides new weights for a fenced route. Weights that give the stable version all traffic, or that are
+/// already in effect, take effect at once. Others are prepared first.
 pub(super) fn decide_weights(
     model: &ModelName,
     route: &Route,

@@ -1,6 +1,6 @@
-//! Decides which version of a model answers a request. Rules are tried first, then the weights with the
-//! buckets that they own. Shadows get copies, and their answers reach no client. With a fence, a change comes
-//! into force on all nodes or on none.
+//! Decides which version of a model serves a request. Rules are tried first, then the weights with the
+//! buckets that they own. Shadows get copies, and their responses reach no client. With a fence, a change
+//! takes effect on all nodes or on none.
 
 pub mod declared;
 pub mod fence;
@@ -29,13 +29,13 @@ use shadows::{COMPARED_OUTPUTS_MAX, SHADOWS_MAX, Shadow};
 pub struct Route {
     /// Log index of the last change.
     pub epoch: Epoch,
-    /// Weights in order of ordinal, without zeroes. They sum to the whole.
+    /// Weights sorted by ordinal, without zeroes. They sum to 100%.
     pub weights: Vec<(Ordinal, PartsPerMillion)>,
     /// Owner of each bucket. If weights change, as few buckets as possible move.
     pub table: OwnershipTable,
     /// Rules in the order in which they are tried, before the weights.
     pub rules: Vec<Rule>,
-    /// Shadows in order of ordinal.
+    /// Shadows sorted by ordinal.
     pub shadows: Vec<Shadow>,
     /// `None` if each node applies new weights as soon as it receives them.
     pub fence: Option<Fence>,
@@ -71,7 +71,7 @@ pub struct Routes {
 }
 
 impl Routes {
-    /// All routes in order of model name.
+    /// All routes sorted by model name.
     pub fn iter(&self) -> impl Iterator<Item = (&ModelName, &Arc<Route>)> {
         self.by_model.iter()
     }
@@ -100,7 +100,7 @@ pub enum RouteCommand {
     /// Sets the weights of a model's versions.
     Set {
         model: ModelName,
-        /// Weights that sum to the whole.
+        /// Weights that sum to 100%.
         weights: Vec<(VersionRef, PartsPerMillion)>,
         /// If set, the command is refused unless the route is at this epoch.
         expected_epoch: Option<Epoch>,
@@ -126,18 +126,18 @@ pub enum RouteCommand {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(untagged)]
 pub enum RouteEvent {
-    /// New weights are in force from this entry on.
+    /// New weights are in effect from this entry on.
     RouteSet {
         model: ModelName,
-        /// Weights in order of ordinal, without zeroes.
+        /// Weights sorted by ordinal, without zeroes.
         weights: Vec<(Ordinal, PartsPerMillion)>,
     },
-    /// New rules and shadows are in force from this entry on.
+    /// New rules and shadows are in effect from this entry on.
     RouteConfigured {
         model: ModelName,
         /// Rules in the order in which they are tried.
         rules: Vec<Rule>,
-        /// Shadows in order of ordinal.
+        /// Shadows sorted by ordinal.
         shadows: Vec<Shadow>,
     },
     RouteDeclared {
@@ -332,7 +332,7 @@ pub(super) fn evolve(state: &mut State, context: &EntryContext, event: &RouteEve
     }
 }
 
-/// Sets weights from an epoch on. They must be in order of ordinal, without zeroes. Weights that were only
+/// Sets weights from an epoch on. They must be sorted by ordinal, without zeroes. Weights that were only
 /// prepared are dropped.
 pub(super) fn set_weights(
     state: &mut State,
@@ -340,7 +340,7 @@ pub(super) fn set_weights(
     model: &ModelName,
     weights: &[(Ordinal, PartsPerMillion)],
 ) {
-    // While a rollout owns the route, its end decides.
+    // While a rollout owns the route, the loss of traffic is recorded only when the rollout ends.
     let before = match state.routes.get(model.as_str()) {
         Some(route) if state.rollouts.owner_of(model).is_none() => route.weights.clone(),
         _ => Vec::new(),

@@ -6,11 +6,11 @@ use super::super::{Ordinal, PartsPerMillion, RuleName};
 use crate::codec::{Decode, Encode};
 
 pub const RULES_MAX: usize = 64;
-/// Most conditions of one rule or shadow.
+/// Maximum number of conditions of one rule or shadow.
 pub const CONDITIONS_MAX: usize = 8;
-/// Most texts in one [`Test::In`].
+/// Maximum number of strings in one [`Test::In`].
 pub const TEXTS_MAX: usize = 64;
-/// Most bytes in a name, a text or a pattern.
+/// Maximum number of bytes in a name, a text or a pattern.
 pub const TEXT_BYTES_MAX: usize = 256;
 
 /// The part of a request that a condition examines.
@@ -28,7 +28,7 @@ pub enum Attribute {
 #[serde(rename_all = "lowercase")]
 pub enum Test {
     Equals(String),
-    /// The value must be one of these texts.
+    /// The value must be one of these strings.
     In(Vec<String>),
     /// The value must contain a match for this pattern. The pattern is checked where it is entered, and not
     /// here: binaries may differ in which patterns they compile, and all must fold the same log. A pattern
@@ -46,7 +46,7 @@ pub struct Condition {
 /// rules match, the first one applies.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize)]
 pub struct Rule<V = Ordinal> {
-    /// Unique within a route. The name also salts the draw for `portion`.
+    /// Unique within a route. The name also salts the hash for `portion`.
     pub name: RuleName,
     /// Conditions that must all hold; if empty, every request matches.
     pub when: Vec<Condition>,

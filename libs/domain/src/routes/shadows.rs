@@ -1,4 +1,4 @@
-//! Shadows: versions that get copies of requests, and whose answers reach no client.
+//! Shadows: versions that get copies of requests, and whose responses reach no client.
 
 use serde::Serialize;
 
@@ -9,7 +9,7 @@ use crate::codec::{Decode, Encode};
 /// Feature level from which a comparison can have [`Agreement::Ignore`].
 pub const IGNORED_OUTPUTS_SINCE: FeatureLevel = FeatureLevel::new(19);
 pub const SHADOWS_MAX: usize = 8;
-/// Most outputs for which a shadow has a comparison of their own.
+/// Maximum number of outputs for which a shadow has a comparison of their own.
 pub const COMPARED_OUTPUTS_MAX: usize = 64;
 
 /// Comparison of one output of the shadow with the live one.
@@ -36,10 +36,10 @@ pub enum Agreement {
     Ignore,
 }
 
-/// Comparison of two answers. They agree if every output agrees.
+/// Comparison of two responses. They agree if every output agrees.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize)]
 pub struct Comparison {
-    /// Comparisons by output name, in order of name.
+    /// Comparisons by output name, sorted by name.
     pub outputs: Vec<(String, Agreement)>,
     /// Comparison for all other outputs.
     pub others: Agreement,

@@ -1,4 +1,4 @@
-//! Tests the ids of decisions: each decision has one text, which stays readable for ever.
+//! Tests the ids of decisions: each decision has one text, which stays readable forever.
 
 use proptest::prelude::*;
 use starling_domain::bucket::{BUCKETS, Bucket};

@@ -1,4 +1,4 @@
-//! Tests envelopes and the codec: decoding returns the encoded value, or an error that says why.
+//! Tests envelopes and the codec: decoding returns the encoded value, or an error with the reason.
 
 use proptest::prelude::*;
 use starling_domain::codec::envelope::{CommandEnvelope, EnvelopeError, EventEnvelope, Frame, HEADER_BYTES};

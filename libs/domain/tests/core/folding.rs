@@ -1,4 +1,4 @@
-//! Every replica reaches the same state from the same log, by whichever way.
+//! Every replica reaches the same state from the same log, however the log is replayed.
 
 use std::collections::BTreeMap;
 

@@ -455,7 +455,7 @@ fn outcomes() -> Vec<(&'static str, Outcome)> {
     ]
 }
 
-/// A state with all phases, a draining, a removed and a moved node, a retired name, answers and refusals.
+/// A state with all phases, a draining, a removed and a moved node, a retired name, responses and refusals.
 fn full_state() -> State {
     let mut log = Log::with_two();
     log.accept(join(3, 1));
@@ -510,7 +510,7 @@ fn full_state_of_level_5() -> State {
     golden_additions::full_state(full_state_of_level_4())
 }
 
-/// Adds fences, and a removed node whose decisions other nodes answer for.
+/// Adds fences, and a removed node whose decisions other nodes are responsible for.
 fn full_state_of_level_6() -> State {
     golden_credits::full_state(golden_fences::full_state(full_state_of_level_5()))
 }

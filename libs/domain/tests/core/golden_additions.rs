@@ -22,7 +22,7 @@ fn name() -> RolloutName {
     "digits-v2".parse().unwrap()
 }
 
-/// Plans in which each field that version 1 lacks differs from its default.
+/// Plans in which each field added after version 1 differs from its default.
 fn plans() -> Vec<(&'static str, TestPlan)> {
     let mut windows = plans::canary();
     windows.gates = vec![gate(GateTest::ErrorRate { max: ppm(10_000) })];

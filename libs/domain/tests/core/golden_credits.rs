@@ -14,7 +14,7 @@ fn number(boot: u32, sequence: u64) -> DecisionNumber {
     DecisionNumber { boot, sequence }
 }
 
-/// Credits of a node from two lives and for two metrics, and credits of a removed node.
+/// Credits of a node from two boots and for two metrics, and credits of a removed node.
 pub fn credits(node: u64, removed: u64) -> Vec<Credits> {
     let life = |boot, metric: Option<&str>, rewarded: &[u64], retracted: &[u64]| CreditsOfLife {
         boot,

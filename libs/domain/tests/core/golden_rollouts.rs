@@ -197,7 +197,7 @@ fn weights() -> Weights {
     vec![(Ordinal::new(1), ppm(250_000)), (Ordinal::new(2), ppm(750_000))]
 }
 
-/// Rewards given and a reward taken back, with the most extreme sums of squares.
+/// Recorded rewards and a retracted one, with the most extreme sums of squares.
 pub fn sums() -> Vec<RewardSum> {
     let given = RewardSum {
         rollout: name(),
@@ -382,8 +382,8 @@ pub fn outcomes() -> Vec<(String, Outcome)> {
     all.map(|(file, rejection)| (format!("outcome-0501-v1-{file}"), Err(rejection))).collect()
 }
 
-/// Adds a running, a paused and a held rollout, one with each ending, rewards, and a period whose rewards
-/// were taken back.
+/// Adds a running, a paused and a held rollout, one with each outcome, rewards, and a period whose rewards
+/// were retracted.
 pub fn full_state(before: State) -> State {
     let mut log = Log { state: before, index: 300, log_time_micros: 1_000, ..Log::empty() };
     for (uuid, level) in [(1, 4), (2, 4), (9, 4)] {

@@ -161,7 +161,7 @@ fn a_table_cut_too_finely_is_laid_out_anew() {
     assert_eq!(intervals(&after), [(0, ones - 50, 1), (ones - 50, BUCKETS, 2)]);
 }
 
-/// Draws one to six arms, some with weight 0.
+/// Generates one to six arms, some with weight 0.
 fn any_weights() -> impl Strategy<Value = Weights> {
     proptest::collection::vec(0..=BUCKETS, 0..6).prop_map(|mut cuts| {
         cuts.sort_unstable();

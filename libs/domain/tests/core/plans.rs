@@ -18,13 +18,13 @@ use crate::log::{Log, SECOND_MICROS, join, model, ppm, raise};
 pub type TestPlan = RolloutSpec<VersionRef>;
 
 pub const PERCENT: u32 = 10_000;
-/// The whole traffic.
+/// All traffic.
 pub const WHOLE: u32 = 1_000_000;
 /// Id of the only member.
 pub const NODE: u64 = 1_000;
 
 impl Log {
-    /// A log at feature level 5 with the model `digits`: `v1` has the whole route, `v2` and `v3` are ready.
+    /// A log at feature level 5 with the model `digits`: `v1` has all traffic, `v2` and `v3` are ready.
     pub fn for_rollouts() -> Self {
         let mut log = Self::founded();
         log.accept(join(1, 5));
@@ -233,7 +233,7 @@ pub fn set_arms(name: &str, arms: Vec<Arm<VersionRef>>) -> Command {
     rollout(RolloutCommand::SetArms { name: name.parse().unwrap(), arms })
 }
 
-/// Takes back the rewards between two log times, in seconds.
+/// Retracts the rewards between two log times, in seconds.
 pub fn drop_learning(name: &str, from: u64, to: u64) -> Command {
     let at = |seconds: u64| LogTime::from_micros(seconds * SECOND_MICROS);
     rollout(RolloutCommand::DropLearning { name: name.parse().unwrap(), from: at(from), to: at(to) })

@@ -1,4 +1,4 @@
-//! A retried request gets its first answer.
+//! A retried request gets its first response.
 
 use starling_domain::requests::{REMEMBERED_MAX, REMEMBERED_MICROS};
 use starling_domain::{LogIndex, NodeId, Rejection};

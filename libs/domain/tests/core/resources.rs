@@ -1,5 +1,5 @@
-//! Tests resources, which users may declare at any time, and on which controllers report after an earlier
-//! look.
+//! Tests resources, which users may declare at any time, and on which controllers report based on an earlier
+//! read.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! Tests the weights of a model's versions, the rules and shadows beside them, and the epoch at which they
-//! begin.
+//! Tests the weights of a model's versions, the rules and shadows that go with them, and the epoch at which
+//! they begin.
 
 use starling_domain::{Epoch, Event, Ordinal, Rejection, RouteEvent};
 

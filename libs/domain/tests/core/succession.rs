@@ -1,4 +1,4 @@
-//! Tests which node answers for the decisions of a removed node.
+//! Tests which node is responsible for the decisions of a removed node.
 
 use std::collections::BTreeMap;
 
@@ -139,7 +139,7 @@ fn decisions_take_few_bytes_of_an_entry() {
 proptest! {
     /// The successor of a node stays its successor until it is removed itself. So a node is never wrong to
     /// regard itself as a successor, however old the state that it knows. The node that follows it was next
-    /// in line, and has heard of its decisions.
+    /// in line, and has tracked its decisions.
     #[test]
     fn a_successor_is_followed_by_another_only_when_it_is_removed(
         steps in prop::collection::vec((any::<bool>(), any::<prop::sample::Index>()), 1..40),

@@ -31,7 +31,8 @@ impl From<ArrowError> for Lossy {
 
 pub(crate) struct Converted {
     pub values: ArrayRef,
-    /// The rows whose text is no value of the type's kind, such as a word among numbers, with the reasons. They are null.
+    /// The rows whose text cannot be parsed as the type, such as a word among numbers, with the reasons. They
+    /// are null.
     pub invalid: Vec<(usize, String)>,
 }
 

@@ -13,7 +13,7 @@ use datafusion::arrow::datatypes::{DECIMAL128_MAX_PRECISION, DataType, TimeUnit}
 use super::{Converted, Lossy, cast_exactly};
 use crate::typing::{boolean, has_leading_zeros, is_missing, is_missing_number, number, shortened};
 
-/// `None` if the text is no value of the wanted kind.
+/// `None` if the text cannot be parsed as the wanted kind.
 type Parsed<T> = Result<Option<T>, Lossy>;
 
 struct Parser<'a> {

@@ -76,7 +76,7 @@ impl DatabaseAddress {
             let reason = "a partition follows its table, as in db://NAME/TABLE/dt=2026-12-26, and its value has letters, digits and `_.:-`";
             return Some(Err(RowsError::file(address, reason)));
         }
-        // The name may stand in statements without quotes.
+        // The name may appear in statements without quotes.
         let is_plain = |letter: char| letter.is_ascii_alphanumeric() || letter == '_' || letter == '.';
         if !table.chars().all(is_plain) || table.starts_with(|letter: char| letter.is_ascii_digit()) {
             let reason = "a table name consists of letters, digits and _, with its schema before a dot";
@@ -99,13 +99,13 @@ impl DatabaseAddress {
         &self.partition
     }
 
-    /// Follows the name of the table in a statement.
+    /// The clause that follows the table name in a statement.
     fn where_clause(&self, session: &DbSession) -> String {
         let one = |column: &PartitionValue| {
             let exact = Partition(vec![column.clone()]).condition(sql::quoted).unwrap_or_default();
             let name = sql::quoted(&column.0);
             let text = column.1.as_deref().unwrap_or_default();
-            // SQLite has no type for times, and a column without a type equals no text to a number.
+            // SQLite has no type for times, and in an untyped column a string never equals a number.
             let is_time = text.get(..10).is_some_and(|day| day.parse::<jiff::civil::Date>().is_ok());
             match (session.vendor, text.parse::<i64>()) {
                 (Vendor::Sqlite, Ok(number)) => {
@@ -223,7 +223,7 @@ impl DatabaseAddress {
     /// Converts an error of the driver, and keeps only its message.
     fn wrong(&self, error: &adbc_core::error::Error) -> RowsError {
         use adbc_core::error::Status::{InvalidArguments, NotFound, NotImplemented};
-        // SQLSTATE classes 22 and 42 stand for invalid data, statements and names, which would fail again.
+        // SQLSTATE classes 22 and 42 represent invalid data, statements and names, which would fail again.
         let class: Vec<u8> = error.sqlstate[..2].iter().map(|letter| *letter as u8).collect();
         let is_final = matches!(&*class, b"22" | b"42")
             || matches!(error.status, InvalidArguments | NotFound | NotImplemented);
@@ -244,7 +244,7 @@ impl DatabaseAddress {
         statement.execute_update().map(drop).map_err(|error| self.wrong(&error))
     }
 
-    /// The first row of a query for whole numbers; empty if it returns no rows.
+    /// The first row of a query for integers; empty if it returns no rows.
     fn numbers(&self, session: &mut DbSession, query: &str) -> Result<Vec<i64>, RowsError> {
         let mut statement = self.statement(session, query)?;
         let rows = statement.execute().map_err(|error| self.wrong(&error))?;
@@ -255,7 +255,7 @@ impl DatabaseAddress {
         Ok(row.columns().iter().map(number).collect())
     }
 
-    /// All rows of a query whose columns are texts.
+    /// All rows of a query whose columns are strings.
     fn texts(&self, session: &mut DbSession, query: &str) -> Result<Vec<Vec<String>>, RowsError> {
         let mut statement = self.statement(session, query)?;
         let mut texts = Vec::new();
@@ -302,7 +302,7 @@ impl DatabaseAddress {
         Ok(rows.iter().any(|rows| rows.num_rows() > 0))
     }
 
-    /// SQLite would take an unknown name in a condition for a text.
+    /// SQLite would treat an unknown name in a condition as a string literal.
     fn require_columns<'a>(
         &self,
         session: &DbSession,

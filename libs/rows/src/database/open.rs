@@ -93,7 +93,7 @@ fn vendor(connection: &ManagedConnection) -> Option<Vendor> {
     })
 }
 
-/// Texts that may hold a password: the values of all options, and the parts of an address.
+/// Strings that may hold a password: the values of all options, and the parts of an address.
 fn secrets(options: &[(OptionDatabase, OptionValue)]) -> Vec<String> {
     let texts = options.iter().filter_map(|(_, value)| match value {
         OptionValue::String(text) => Some(text.clone()),
@@ -107,7 +107,7 @@ fn secrets(options: &[(OptionDatabase, OptionValue)]) -> Vec<String> {
         secrets.push(text);
     }
     secrets.retain(|secret| secret.len() > 1);
-    // Longer texts are replaced first, because they may contain shorter ones.
+    // Longer strings are replaced first, because they may contain shorter ones.
     secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
     secrets
 }

@@ -10,7 +10,7 @@ use super::open::{DbSession, Vendor};
 use super::{DatabaseAddress, sql};
 use crate::RowsError;
 
-/// Most characters of a row's first column that an error shows.
+/// Maximum number of characters of a row's first column that an error shows.
 const SHOWN_CHARS_MAX: usize = 60;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,7 +65,8 @@ pub(super) fn parse_options(options: &str) -> Option<Vec<(String, VectorType)>> 
 }
 
 impl DatabaseAddress {
-    /// Returns the vector columns of the table or, if it does not exist yet, the ones that the address asks for.
+    /// Returns the vector columns of the table or, if it does not exist yet, the ones that the address
+    /// requests.
     pub(super) fn vector_columns(&self, session: &mut DbSession) -> Result<Vec<VectorColumn>, RowsError> {
         if session.vendor != Vendor::PostgreSql {
             return match self.vectors.first() {

@@ -1,4 +1,4 @@
-//! Converts columns between types that PostgreSQL has and Arrow lacks, in both directions.
+//! Converts columns between types that PostgreSQL has and Arrow does not, in both directions.
 
 use std::collections::HashMap;
 use std::sync::Arc;

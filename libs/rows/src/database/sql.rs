@@ -13,7 +13,7 @@ pub(super) fn split(table: &str) -> (Option<&str>, &str) {
     }
 }
 
-/// Removes comments and semicolons after the last word of a query, so that it can stand inside another one. A
+/// Removes comments and semicolons after the last word of a query, so that it can be nested in another one. A
 /// query that ends within quotes or a comment stays unchanged.
 pub(super) fn without_end(query: &str) -> &str {
     let mut place = 0;
@@ -47,7 +47,7 @@ fn token(rest: &str, first: char) -> Option<(usize, bool)> {
         '"' => until(1, "\""),
         '`' => until(1, "`"),
         '$' => match rest[1..].split_once('$') {
-            // PostgreSQL also has texts in the form $tag$ … $tag$.
+            // PostgreSQL also has strings in the form $tag$ … $tag$.
             Some((tag, _)) if tag.chars().all(|letter| letter.is_alphanumeric() || letter == '_') => {
                 until(tag.len() + 2, &rest[..tag.len() + 2])
             }

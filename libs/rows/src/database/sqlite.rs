@@ -3,8 +3,8 @@
 
 use super::sql;
 
-/// A query for the widest kind of value in each column: 0 for NULL only, then whole numbers, other numbers,
-/// texts and bytes.
+/// A query for the widest kind of value in each column: 0 for NULL only, then integers, other numbers,
+/// strings and bytes.
 pub(super) fn kinds(query: &str, columns: usize) -> String {
     let names: Vec<String> = (0..columns).map(|place| format!("c{place}")).collect();
     let kind = |name: &String| {

@@ -1,4 +1,4 @@
-//! Writes rows to a database. Each piece waits in a table of its own until one transaction adds all of them
+//! Writes rows to a database. Each chunk waits in a table of its own until one transaction adds all of them
 //! to the target.
 
 use std::sync::{Arc, OnceLock};
@@ -23,7 +23,7 @@ const RUNS: &str = "starling_runs";
 const PARTITION: &str = "partition";
 
 impl DatabaseAddress {
-    /// Writes the rows of a piece to a table of its own, which replaces an earlier table of the same piece.
+    /// Writes the rows of a chunk to a table of its own, which replaces an earlier table of the same chunk.
     pub(crate) fn stage(
         &self,
         run: &RunKey,
@@ -128,7 +128,7 @@ impl DatabaseAddress {
         statement.execute_update().map(drop).map_err(|error| self.wrong(&error))
     }
 
-    /// Stores the bad rows of a piece. `lines` has the format of the quarantine.
+    /// Stores the bad rows of a chunk. `lines` has the format of the quarantine.
     pub(crate) fn stage_bad_rows(&self, run: &RunKey, piece: &str, lines: &str) -> Result<(), RowsError> {
         const COLUMNS: [&str; 5] = ["file", "place", "column", "reason", "values"];
         let read = |line: &str| {
@@ -152,7 +152,7 @@ impl DatabaseAddress {
         self.ingest(&mut session, &table, rows.schema(), std::iter::once(Ok(rows)))
     }
 
-    /// Adds all pieces to the target in one transaction, which also records the run.
+    /// Adds all chunks to the target in one transaction, which also records the run.
     pub(crate) fn commit(
         &self,
         target: &SinkTarget,
@@ -258,7 +258,7 @@ impl DatabaseAddress {
                 columns.fields().iter().map(|field| (sql::quoted(field.name()), value(field))).unzip();
             let named = values.iter().zip(&names).map(|(value, name)| format!("{value} AS {name}"));
             let mut selected = if vectors.is_empty() { vec!["*".to_owned()] } else { named.collect() };
-            // The rows get the very value by which they are found again.
+            // The rows get exactly the value by which later runs look them up.
             for (name, value) in &self.partition.0 {
                 let value = literal(value.as_deref().unwrap_or_default());
                 match columns.index_of(name) {
@@ -318,7 +318,7 @@ impl DatabaseAddress {
         // A table of the user may have the same name.
         if target.existing == Some(IfExists::Replace) && has_column("place") && has_column("reason") {
             let path = format!("('/' || {column} || '/')");
-            // LIKE would take `_` for a wildcard.
+            // LIKE would treat `_` as a wildcard.
             let contains = |segment: &String| {
                 format!("REPLACE({path}, {}, '') <> {path}", literal(&format!("/{segment}/")))
             };
@@ -373,7 +373,7 @@ impl DatabaseAddress {
     }
 }
 
-/// Describes a column of whole numbers that would round a fraction.
+/// Describes a column of integers that would round a fraction.
 fn rounded_column(table: &Schema, rows: &RecordBatch) -> Option<String> {
     let has_fraction = |column: &&FieldRef| {
         if !column.data_type().is_integer() || postgresql::is_money(column) {
@@ -393,7 +393,7 @@ fn rounded_column(table: &Schema, rows: &RecordBatch) -> Option<String> {
     ))
 }
 
-/// Name of a piece's table. It has only letters, digits and `_`, and is short enough for PostgreSQL.
+/// Name of a chunk's table. It has only letters, digits and `_`, and is short enough for PostgreSQL.
 fn staged(run: &RunKey, piece: &str) -> String {
     format!("sl_{run}_{piece}").replace('-', "_")
 }

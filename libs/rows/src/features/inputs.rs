@@ -18,9 +18,9 @@ use crate::model::{ColumnSpec, Element, Tensor};
 use crate::quarantine::{BadRow, Quarantine};
 use crate::source::{LocatedBatch, Source};
 
-/// Of a larger table, a random sample of between half this size and this size is read.
+/// From a larger table, a random sample of between half this size and this size is read.
 const ROWS_MAX: usize = 100_000;
-/// The same for rows with files, each of which is decoded.
+/// The same limit for rows with files, each of which is decoded.
 const FILE_ROWS_MAX: usize = 2_000;
 const BYTES_MAX: usize = 256 << 20;
 
@@ -40,7 +40,7 @@ struct Part {
     columns: Vec<(String, ArrayRef)>,
 }
 
-/// Reads a random sample of the whole table. Rows that do not fit the inputs go to the quarantine.
+/// Reads a random sample of the entire table. Rows that do not fit the inputs go to the quarantine.
 pub async fn read(
     source: Source,
     inputs: &[ColumnSpec],
@@ -98,7 +98,7 @@ pub async fn read(
     Ok(TableInputs { features, rows: rows as u64, sources })
 }
 
-/// Converts the rows whose draw is at most the limit. Each part has rows of one shape.
+/// Converts the rows whose random number is at most the limit. Each part has rows of one shape.
 fn convert(
     placed: &LocatedBatch,
     draws: &[u64],

@@ -16,11 +16,12 @@ use super::texts::{self, TextSurvey, VOCABULARY_BYTES_MAX, Vocabulary};
 use super::{ELEMENTS_MAX, Feature};
 use crate::RowsError;
 
-/// Only a rise of this measurement is drift, because the training texts themselves have fewer.
+/// Only a rise of this measurement is drift, because the training texts themselves have fewer unknown words.
 pub const UNKNOWN_WORDS: &str = "unknown words";
 /// Unit vectors with fewer dimensions are compared element by element.
 const DIMENSIONS_MIN: usize = 32;
-/// So are lists that repeat fewer vectors than this. Their measurements would not fill two bins.
+/// Lists with fewer distinct vectors than this are also compared element by element. Their measurements would
+/// not fill two bins.
 const DIFFERENT_VECTORS_MIN: u64 = 2 * GROUP_ROWS_MIN;
 /// The vocabularies of all columns must fit into a reference.
 const VOCABULARIES_BYTES_MAX: usize = 24 << 10;
@@ -39,7 +40,7 @@ pub struct Measured {
     /// The number of values that are present.
     pub count: u64,
     pub by_name: BTreeMap<String, ColumnValues>,
-    /// Of an embedding.
+    /// The sum of the vectors, if the column is an embedding.
     pub vectors: VectorSum,
     /// Each text or vector is measured once: copies are no new evidence, and the tests assume independent rows.
     seen: HashSet<u64>,
@@ -53,7 +54,7 @@ pub struct DeclaredColumns {
     pub embeddings: Vec<String>,
 }
 
-/// The first look at a baseline.
+/// Statistics from the first pass over a baseline.
 #[derive(Debug, Default)]
 pub(super) struct Survey {
     texts: BTreeMap<String, TextSurvey>,
@@ -66,7 +67,7 @@ struct VectorSurvey {
     with_unit_norm: u64,
     /// Hashes of the first [`DIFFERENT_VECTORS_MIN`] different vectors.
     different: HashSet<u64>,
-    /// The least and the most.
+    /// The minimum and maximum length.
     lengths: Option<(usize, usize)>,
 }
 

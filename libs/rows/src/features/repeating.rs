@@ -13,8 +13,8 @@ use crate::RowsError;
 /// Fewer pairs of rows may be equal by chance.
 const PAIRS_MIN: usize = 100;
 
-/// Returns the features that are constant within each request, and differ between requests. The column `request` tells
-/// requests apart, whose rows must be adjacent.
+/// Returns the features that are constant within each request, and differ between requests. The column
+/// `request` identifies the requests, whose rows must be adjacent.
 pub async fn repeating(path: String, request: &str) -> Result<BTreeSet<String>, RowsError> {
     let hasher = RandomState::new();
     // For each feature, the rows that have it, with a hash of the value.

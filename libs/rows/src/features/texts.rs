@@ -11,10 +11,10 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// Words and scripts are counted only in the beginning of a long text.
 const READ_BYTES_MAX: usize = 4_096;
-/// Later words are too rare for a vocabulary.
+/// Words first seen beyond this limit are too rare for a vocabulary.
 const COUNTED_WORDS_MAX: usize = 200_000;
 pub(super) const VOCABULARY_BYTES_MAX: usize = 8 << 10;
-/// With these, about one unknown word in a hundred is taken for a known one.
+/// With these settings, about one unknown word in a hundred is taken for a known one.
 const BITS_PER_WORD: usize = 10;
 const HASHES: u64 = 7;
 /// Fewer different sentences are compared as categories.
@@ -51,7 +51,7 @@ fn beginning(text: &str) -> &str {
     &text[..text.floor_char_boundary(READ_BYTES_MAX)]
 }
 
-/// The hashes of the words in lower case. Numbers are no words, so a date in a text is nothing new.
+/// The hashes of the words in lower case. Numbers are not words, so a date in a text is nothing new.
 fn words(text: &str) -> impl Iterator<Item = u64> {
     let words = beginning(text).unicode_words().filter(|word| !word.contains(|it: char| it.is_numeric()));
     words.map(|word| xxh3_64(word.to_lowercase().as_bytes()))
@@ -73,12 +73,12 @@ pub(super) fn builds_vocabulary(hash: u64) -> bool {
     scrambled(hash) & 1 == 0
 }
 
-/// The first look at the texts of a baseline's column.
+/// Statistics from the first pass over a text column of a baseline.
 #[derive(Debug, Default)]
 pub(super) struct TextSurvey {
     /// The hashes of the different texts.
     distinct: HashSet<u64>,
-    /// The number of those that have several words.
+    /// The number of distinct texts that have several words.
     prose: usize,
     /// For each word, the number of different texts that have it.
     words: HashMap<u64, u64>,

@@ -1,4 +1,4 @@
-//! Takes whole rows of the inference log out of an answer, so that a model can be asked about them again.
+//! Extracts complete inference log rows from a query result, so that they can be sent to a model again.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -28,7 +28,7 @@ pub struct Cases {
     pub rows: Vec<u8>,
     /// The decision of each row.
     pub decisions: Vec<String>,
-    /// The version that answered each row.
+    /// The version that served each row.
     pub versions: Vec<String>,
     /// The inputs of all rows; empty without rows.
     pub inputs: Vec<Tensor>,
@@ -36,8 +36,8 @@ pub struct Cases {
     pub unfit: Option<String>,
 }
 
-/// Reads rows from a Parquet file with the answer to `SELECT *`. Leaves out requests with a row that the
-/// condition means.
+/// Reads rows from a Parquet file with the result of `SELECT *`. Leaves out requests with a row that the
+/// condition matches.
 pub async fn take(
     file: &Path,
     left_out: Option<&RowCondition>,
@@ -51,7 +51,7 @@ pub async fn take(
         let columns = "the query must return complete rows of the model's table: begin it with SELECT *";
         return Err(RowsError::Refused(columns.to_owned()));
     };
-    // The model has defaults for these.
+    // The model has defaults for these inputs.
     let optional: HashSet<&str> =
         inputs.iter().filter(|input| input.optional).map(|input| input.name.as_str()).collect();
     let (fields, columns): (Vec<FieldRef>, Vec<ArrayRef>) = by_own_names(given, inputs)?

@@ -18,7 +18,7 @@ pub(super) fn plain(name: &str) -> String {
     name.replace(NOT_IN_NAMES, "_")
 }
 
-/// Names collide if this form of them is the same.
+/// The normalized name. Two names collide if it is the same for both.
 pub fn folded(name: &str) -> String {
     plain(name).to_ascii_lowercase()
 }
@@ -91,7 +91,7 @@ pub(super) struct Holding<'a> {
 }
 
 pub(super) fn holding<'a>(fields: &'a [FieldRef], name: &str) -> Holding<'a> {
-    // Without a column of exactly this name, all that collide with it are meant.
+    // Without a column of exactly this name, all that collide with it match.
     let own = suffixed(name);
     let wanted = folded(name);
     let mut found = Holding::default();
@@ -122,7 +122,8 @@ pub(super) fn holding<'a>(fields: &'a [FieldRef], name: &str) -> Holding<'a> {
     found
 }
 
-/// `customer` for the column `customer_text`, which has the texts if the first values of that name had another type.
+/// `customer` for the column `customer_text`, which has the strings if the first values of that name had
+/// another type.
 fn first_of_types<'a>(field: &'a FieldRef, fields: &[FieldRef]) -> Option<&'a str> {
     let mut name = field.name().as_str();
     // Few names end with a type, and all types begin with a letter.

@@ -36,12 +36,12 @@ pub struct RowCondition {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct TableCondition {
     pub sql: String,
-    /// Columns in the condition that the table lacks. They count as NULL.
+    /// Columns in the condition that the table does not have. They count as NULL.
     pub missing: BTreeSet<String>,
     /// Text columns that the condition compares other than by `=` and IN, each with the SQL that finds hashes
     /// in them.
     pub hashes: Vec<(String, String)>,
-    /// The parts of `sql` that test only parameters, and so whole requests.
+    /// The parts of `sql` that test only parameters, and so entire requests.
     pub of_requests: BTreeSet<String>,
 }
 
@@ -101,7 +101,7 @@ impl RowCondition {
         self.with_parts(table, &BTreeMap::new())
     }
 
-    /// Like [`Self::for_table`], with other SQL in the place of some of [`TableCondition::of_requests`].
+    /// Like [`Self::for_table`], with other SQL instead of some of [`TableCondition::of_requests`].
     pub(super) fn with_parts(
         &self,
         table: &Schema,
@@ -178,14 +178,14 @@ fn names_only_parameters(expr: &Expr) -> bool {
     has_one && other.is_continue()
 }
 
-/// Refuses a condition that would miss rows, and tells what to write instead.
+/// Refuses a condition that would miss rows, and suggests what to write instead.
 pub(super) fn refusal(column: &str, reason: &str) -> RowsError {
     RowsError::Refused(format!(
         "{column} {reason}, and this condition would leave such rows; write {column} = 'VALUE' or {column} IN ('VALUE', …), also joined with AND and OR"
     ))
 }
 
-/// A word after a dot names a field, even if it is a word of SQL, such as `user` or `null`.
+/// A word after a dot names a field, even if it is an SQL keyword, such as `user` or `null`.
 fn quote_field_names(tokens: &mut [Token]) {
     let mut follows_dot = false;
     for token in tokens.iter_mut().filter(|token| !matches!(token, Token::Whitespace(_))) {
@@ -337,7 +337,7 @@ impl Literal {
         }
     }
 
-    /// `None` also for ids such as `1e5`, which are texts.
+    /// `None` also for ids such as `1e5`, which are strings.
     fn as_number<T: std::str::FromStr>(&self) -> Option<T> {
         let digits = self.text.strip_prefix('-').unwrap_or(&self.text);
         let is_one = digits.chars().all(|letter| letter.is_ascii_digit() || letter == '.');
@@ -351,8 +351,8 @@ impl Literal {
         whole.as_ref().unwrap_or(self).as_number()
     }
 
-    /// All ways in which a number may have been written before it was hashed. Whole numbers are never
-    /// rounded, because the result could be the id of another person.
+    /// All ways in which a number may have been written before it was hashed. Integers are never rounded,
+    /// because the result could be the id of another person.
     fn forms(&self) -> BTreeSet<String> {
         let mut forms = BTreeSet::from([self.text.clone()]);
         match self.as_whole() {
@@ -490,7 +490,7 @@ impl Others<'_> {
         };
         let known = self.table.field_with_name(&path[0].value).map(Field::data_type);
         match (&path[..], known) {
-            // The condition names the whole struct, so all its fields are checked.
+            // The condition names the entire struct, so all its fields are checked.
             ([of], Ok(DataType::Struct(fields))) => {
                 for field in fields {
                     self.look(&[of.clone(), Ident::with_quote('"', field.name())])?;

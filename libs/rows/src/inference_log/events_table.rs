@@ -1,5 +1,5 @@
-//! The table `events`, read from a file of JSON lines. The history grows for good, so each scan reads the file anew
-//! instead of holding it in memory.
+//! The table `events`, read from a file of JSON lines. The history grows without bound, so each scan reads
+//! the file again instead of holding it in memory.
 
 use std::fs::File;
 use std::io::BufReader;

@@ -1,7 +1,7 @@
 //! Builds the SQL table `labels`: the newest label of each prediction row, from all labels that were sent.
 //!
-//! Labels come from two stored tables. `_feedback` has those for a whole request, including all that earlier releases
-//! stored. `_labels/MODEL` has those that `_feedback` cannot describe.
+//! Labels come from two stored tables. `_feedback` has those for an entire request, including all that
+//! earlier releases stored. `_labels/MODEL` has those that `_feedback` cannot describe.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -17,7 +17,7 @@ use super::query::{LoggedTables, files_table, joined_or_empty};
 use super::requests::InferenceLogRows;
 use crate::RowsError;
 
-/// Names of the stored tables, beside those of the models. The node's `worker_protocol` has the same names.
+/// Names of the stored tables, next to those of the models. The node's `worker_protocol` has the same names.
 const FEEDBACK_TABLE: &str = "_feedback";
 const LABELS_FOLDER: &str = "_labels";
 const DEFINITIONS: &str = include_str!("labels.sql");
@@ -136,7 +136,7 @@ async fn planned(
         sql = sql.replace(placeholder, &has_any(rows, condition).await?.to_string());
     }
 
-    // These names must not meet those of models, so another session plans the query.
+    // These names must not collide with those of models, so another session plans the query.
     let planner = SessionContext::new();
     for (name, rows) in [("sent_labels", labels), ("sent_feedback", feedback), ("logged", predictions)] {
         planner.register_table(name, rows.into_view())?;

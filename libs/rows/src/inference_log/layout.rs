@@ -70,8 +70,8 @@ fn nothing(data_type: &DataType) -> Result<Expr, RowsError> {
     Ok(lit(ScalarValue::try_new_null(data_type)?))
 }
 
-/// Recovers the original names of the fields: `account_text` beside an `account` of another type holds the
-/// texts that were recorded as `account`.
+/// Recovers the original names of the fields: `account_text` next to an `account` of another type holds the
+/// strings that were recorded as `account`.
 pub(super) fn held<'a>(table: &'a Schema, column: &str) -> PhysicalColumns<'a> {
     held_among(&Vec::from_iter(fields_of(table, column)))
 }
@@ -93,7 +93,7 @@ pub(super) fn held_among<'a>(fields: &[&'a FieldRef]) -> PhysicalColumns<'a> {
 }
 
 /// Chooses a field name for each value in the combined layout. The type that most tables store under a name
-/// keeps it; in a tie, numbers win over texts. The order of the tables does not matter.
+/// keeps it; in a tie, numbers win over strings. The order of the tables does not matter.
 fn names<'a>(tables: &[PhysicalColumns<'a>]) -> BTreeMap<LogicalColumn<'a>, String> {
     let mut unchanged: BTreeMap<&'a str, BTreeMap<&'a DataType, usize>> = BTreeMap::new();
     for (&(name, data_type), &field) in tables.iter().flatten() {
@@ -148,7 +148,7 @@ mod tests {
                     ("age", Float64, "age_float64"),
                 ],
             ),
-            // Most tables store texts under this name.
+            // Most tables store strings under this name.
             (
                 vec![&whole_first, &text_first, &only_text],
                 vec![

@@ -1,7 +1,7 @@
-//! Lets SQL read a logged NaN as NULL. A NaN stands for a missing number, but sorts above all others.
+//! Lets SQL read a logged NaN as NULL. A NaN means a missing number, but sorts above all others.
 //!
-//! Each use of a field is wrapped in a function. A view would rebuild the whole struct, and so read every image to
-//! average an age.
+//! Each use of a field is wrapped in a function. A view would rebuild the entire struct, and so read every
+//! image to average an age.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -24,7 +24,8 @@ use datafusion::prelude::DataFrame;
 const NAME: &str = "nan_as_null";
 
 enum Scope {
-    /// A condition on one table. It has NULL for a field that the table lacks, which must not count as NaN.
+    /// A condition on one table. It has NULL for a field that the table does not have, which must not count
+    /// as NaN.
     Condition,
     /// The filters of a query whose columns keep their NaN.
     Filters,

@@ -1,5 +1,5 @@
-//! The inference log: one typed table for each model with its requests and answers, and SQL over all
-//! of them.
+//! The inference log: one typed table for each model with its requests and responses, and SQL over all of
+//! them.
 
 mod auc;
 pub mod cases;

@@ -1,5 +1,5 @@
-//! Removes feedback and labels whose prediction has expired. They have no time that could say so: the sender chooses
-//! `observed_at`, and they may arrive at any node, long after their prediction.
+//! Removes feedback and labels whose prediction has expired. They have no timestamp that shows this: the
+//! sender chooses `observed_at`, and they may arrive at any node, long after their prediction.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -21,7 +21,7 @@ const EARLY_LABEL_MICROS: i64 = 24 * 3_600 * 1_000_000;
 
 /// The inference log of a model that has a retention. Times are in microseconds since 1970.
 pub struct RetainedLog {
-    /// Those of all nodes.
+    /// The tables of all nodes.
     pub tables: Vec<InferenceLogTable>,
     /// Earlier predictions have expired.
     pub before: i64,
@@ -34,14 +34,14 @@ enum Id {
     Request(String),
 }
 
-/// What the log has under an id. Clients may give several requests the same one.
+/// The logged predictions with one id. Clients may give several requests the same id.
 #[derive(Debug, Default, Clone, Copy)]
 struct Found {
     has_expired: bool,
     oldest_kept: Option<i64>,
 }
 
-/// By model.
+/// Keyed by model name.
 type Index = HashMap<String, HashMap<Id, Found>>;
 
 /// One row of a table of feedback or labels.
@@ -52,7 +52,8 @@ struct Outcome {
 }
 
 impl Found {
-    /// Whether an outcome with this id goes. `is_overdue` says that its prediction would be in the log by now.
+    /// Whether an outcome with this id is removed. `is_overdue` means that its prediction would be in the log
+    /// by now.
     fn takes_along(self, outcome: &Outcome, is_overdue: bool) -> bool {
         match (self.oldest_kept, &outcome.id) {
             (Some(_), Id::Decision(_)) => false,
@@ -208,7 +209,7 @@ fn outcomes(batch: &RecordBatch) -> Result<Vec<Option<Outcome>>, RowsError> {
     Ok(times.as_primitive::<Int64Type>().values().iter().enumerate().map(outcome).collect())
 }
 
-/// A column that the table lacks is null.
+/// A column that the table does not have is null.
 fn column(batch: &RecordBatch, name: &str, kind: &DataType) -> Result<ArrayRef, RowsError> {
     Ok(batch
         .column_by_name(name)

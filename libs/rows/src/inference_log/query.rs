@@ -1,5 +1,5 @@
-//! Answers SQL queries over the inference log. Each model has a table, and `predictions` has the columns that all
-//! models share.
+//! Runs SQL queries over the inference log. Each model has a table, and `predictions` has the columns that
+//! all models share.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
@@ -67,7 +67,7 @@ const COMMON: [&str; 16] = [
 ];
 /// Struct columns with a field for each name.
 const NAMED: [&str; 4] = ["parameters", "inputs", "outputs", "kept"];
-/// Most rows that a table for people shows.
+/// Maximum number of rows that a human-readable table shows.
 const SHOWN_MAX: usize = 1_000;
 
 /// The recorded tables of one model, one for each node that keeps its own.
@@ -81,7 +81,7 @@ pub struct LoggedTables {
 pub struct ExtraTables {
     /// Addresses of the tables with feedback, as `feedback`.
     pub rewards: Option<Vec<String>>,
-    /// Addresses of the tables with answers of shadows, as `shadows`.
+    /// Addresses of the tables with predictions of shadows, as `shadows`.
     pub shadows: Option<Vec<String>>,
     /// A file with the events of the cluster, one JSON object on each line, as `events`.
     pub events: Option<PathBuf>,
@@ -102,8 +102,8 @@ pub struct QuerySummary {
     pub columns: Vec<(String, String)>,
 }
 
-/// Writes the result of a query to a file. Without a format, it is a table for people; JSON is written as one
-/// array.
+/// Writes the result of a query to a file. Without a format, it is a human-readable table; JSON is written as
+/// one array.
 pub async fn answer(
     sql: &str,
     recordings: &[LoggedTables],
@@ -168,7 +168,7 @@ pub async fn answer(
             let Some(name) = unknown_names::table(&context, sql) else {
                 return Err(no_column(error, &schemas));
             };
-            // Only an open table tells whether its model has rows.
+            // Only an open table shows whether its model has rows.
             let (with_all, ..) = Box::pin(with_tables(recordings, None)).await?;
             return Err(no_table(&name, [&context, &with_all], &beside.elsewhere));
         }
@@ -210,7 +210,7 @@ fn no_table(name: &str, contexts: [&SessionContext; 2], elsewhere: &[String]) ->
     ))
 }
 
-/// Users often name an input without `inputs.`, so the error tells its full name.
+/// Users often name an input without `inputs.`, so the error suggests its full name.
 fn no_column(error: DataFusionError, schemas: &HashMap<String, SchemaRef>) -> RowsError {
     let Some(name) = unknown_names::column(&error) else { return error.into() };
     let has_it = |column: &&FieldRef| match column.data_type() {
@@ -351,7 +351,7 @@ fn quoted(name: &str) -> String {
 
 /// A session that uses many cores and limited memory, and can read files in this folder.
 pub(super) fn context(folder: &Folder) -> Result<SessionContext, RowsError> {
-    // `SHOW TABLES` needs the information schema, and people often begin with it.
+    // `SHOW TABLES` needs the information schema, and users often begin with it.
     let mut config = SessionConfig::new().with_information_schema(true);
     // Column names keep their upper and lower case.
     config.options_mut().sql_parser.enable_ident_normalization = false;
@@ -371,7 +371,7 @@ pub(super) fn context(folder: &Folder) -> Result<SessionContext, RowsError> {
     Ok(context)
 }
 
-/// Combines files into one table. A column that a file lacks is NULL there.
+/// Combines files into one table. A column that a file does not have is NULL there.
 pub(super) fn files_table(
     files: Vec<String>,
     schema: SchemaRef,

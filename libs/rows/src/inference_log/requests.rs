@@ -1,4 +1,4 @@
-//! Converts requests and their answers to a table, with one row for each row that the model scored.
+//! Converts requests and their responses to a table, with one row for each row that the model scored.
 
 use std::collections::{HashMap, HashSet};
 use std::iter::repeat_n;
@@ -21,14 +21,15 @@ use crate::mapping::from_tensors::{elements, texts_or_bytes};
 use crate::model::{Element, Tensor};
 use crate::sink::delta::storable;
 
-/// A value that belongs to a whole request is repeated in all its rows. If the copies would be larger than
+/// A value that belongs to an entire request is repeated in all its rows. If the copies would be larger than
 /// this, only the first row has it.
 const REPEATED_BYTES_MAX: usize = 1 << 20;
-/// Most fields of `parameters` in a table, and the longest name of one. Callers choose these names.
+/// Maximum number of fields of `parameters` in a table, and the longest name of one. Callers choose these
+/// names.
 const PARAMETERS_MAX: usize = 1_024;
 const PARAMETER_NAME_BYTES_MAX: usize = 256;
 
-/// A recorded request with its decision and its answer.
+/// A recorded request with its decision and its response.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct LoggedRequest {
     /// Microseconds since 1970.
@@ -97,7 +98,7 @@ pub struct ShadowOutput {
     pub version: String,
     pub live_version: String,
     pub latency_us: u64,
-    /// Difference from the live answer; `None` if both agree.
+    /// Difference from the live response; `None` if both agree.
     pub difference: Option<String>,
     pub rows: usize,
     pub outputs: Vec<LoggedValue>,
@@ -125,7 +126,7 @@ pub struct LoggedLabel {
     pub request_id: Option<String>,
     /// `None` for all rows of the request.
     pub row: Option<i32>,
-    /// In place of the row, the hash of an item's id.
+    /// Instead of the row, the hash of an item's id.
     pub item_key: Option<String>,
     pub model: String,
     pub observed_at: Option<i64>,
@@ -138,7 +139,7 @@ pub struct LoggedLabel {
 pub enum InferenceLogRows {
     /// Predictions of a single model.
     Predictions(Vec<LoggedRequest>),
-    /// Answers of the shadows of all models.
+    /// Predictions of the shadows of all models.
     Shadows(Vec<ShadowOutput>),
     /// Feedback on the decisions of all models.
     Rewards(Vec<LoggedReward>),
@@ -499,7 +500,7 @@ struct Gathered {
     /// Index of each row's value.
     places: Vec<Option<u32>>,
     values: u32,
-    /// Whether each element is a gap.
+    /// Whether each element is a missing value.
     gaps: Vec<bool>,
 }
 

@@ -13,7 +13,7 @@ use crate::RowsError;
 
 /// Callers can send any parameter, but cannot choose their principal.
 const JOB: &str = "job:";
-/// The same in SQL.
+/// The SQL condition for rows that jobs have logged.
 pub const OF_JOBS: &str = "principal LIKE 'job:%'";
 
 /// The ids of the superseded runs, by the principal of their job.
@@ -115,7 +115,7 @@ fn parameter(name: &str) -> LogField {
     LogField::named("parameters", name).spelled_exactly(true)
 }
 
-/// Jobs log texts. Other types of a field are from callers.
+/// Jobs log strings. Other types of a field are from callers.
 fn texts(types: &[ArrayRef]) -> Option<StringArray> {
     let texts = types.iter().find(|values| values.data_type().is_string())?;
     Some(cast(texts, &DataType::Utf8).ok()?.as_string().clone())

@@ -1,7 +1,7 @@
 //! Reads a few fields of the inference log straight from its Parquet files, one row group at a time.
 //!
-//! Unlike a SQL query, a scan decodes repeated texts as dictionaries, and can come back later for further fields of
-//! chosen rows.
+//! Unlike a SQL query, a scan decodes repeated strings as dictionaries, and can come back later for further
+//! fields of chosen rows.
 
 use std::ops::Range;
 use std::path::Path;
@@ -39,7 +39,8 @@ use crate::{RowsError, cores};
 const FOOTERS_AT_ONCE: usize = 16;
 /// Most footers fit into one read of this size.
 const FOOTER_BYTES: usize = 64 << 10;
-/// A name without a prefix means the field in all of these columns, because callers may have moved it between them.
+/// A name without a prefix refers to the field in all of these columns, because callers may have moved it
+/// between them.
 const OF_REQUEST: [&str; 3] = ["kept", "inputs", "parameters"];
 
 /// A column such as `time`, or a field of a column such as `inputs.age`.
@@ -62,7 +63,7 @@ impl LogField {
         Self { name: Some(name.to_owned()), ..Self::column(column) }
     }
 
-    /// Texts are read as a dictionary, which is faster if they have few different values.
+    /// Strings are read as a dictionary, which is faster if they have few different values.
     pub(crate) fn with_dictionary(self) -> Self {
         Self { is_dictionary: true, ..self }
     }

@@ -1,4 +1,5 @@
-//! Hands the tensors of each call of a model to the inference log, with the columns that are logged beside them.
+//! Hands the tensors of each call of a model to the inference log, with the columns that are logged with
+//! them.
 
 use datafusion::arrow::array::{Array, ArrayRef, AsArray, UInt32Array};
 use datafusion::arrow::compute::{cast, take};

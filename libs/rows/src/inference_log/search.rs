@@ -1,4 +1,4 @@
-//! Finds the rows that a condition matches, before they are forgotten.
+//! Finds the rows that a condition matches, before they are erased.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ use crate::RowsError;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct SearchResult {
-    /// Whether the model has a table or a piece of the journal.
+    /// Whether the model has a table or a segment of the journal.
     pub is_recorded: bool,
     /// Columns in the condition that none of the tables has.
     pub missing: BTreeSet<String>,
@@ -34,7 +34,7 @@ pub struct FoundRequest {
     pub time: i64,
     /// The matching rows.
     pub rows: BTreeSet<u32>,
-    /// For those that a ranking has returned, the hash by which labels name them.
+    /// For the rows that a ranking has returned, the hash by which labels name them.
     pub item_keys: BTreeMap<u32, String>,
     pub has_other_rows: bool,
 }
@@ -58,7 +58,7 @@ pub async fn find(
     Ok(found)
 }
 
-/// Returns for each row of a piece of the journal whether it matches.
+/// Returns for each row of a segment of the journal whether it matches.
 pub async fn matches_in(piece: &InferenceLogRows, condition: &RowCondition) -> Result<Vec<bool>, RowsError> {
     Ok(matches(batch_of(piece)?, condition).await?.values().iter().collect())
 }

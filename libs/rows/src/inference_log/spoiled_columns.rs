@@ -1,5 +1,6 @@
-//! In logs of earlier releases, a rejected request could take an input's column with a value of the wrong shape. The
-//! answered rows then went into a column such as `amount_float64`, to which queries for `inputs.amount` are led.
+//! In logs of earlier releases, a rejected request could take an input's column with a value of the wrong
+//! shape. The served rows then went into a column such as `amount_float64`, to which queries for
+//! `inputs.amount` are redirected.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use crate::RowsError;
 /// For each spoiled field of `inputs`, the fields that have its values.
 pub(super) type Replacements = HashMap<String, Vec<String>>;
 
-/// A field is spoiled if no answered row has it, while one has the same input in another shape.
+/// A field is spoiled if no served row has it, while one has the same input in another shape.
 pub(super) async fn find(
     context: &SessionContext,
     table: Arc<dyn TableProvider>,

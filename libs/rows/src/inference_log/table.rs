@@ -1,5 +1,5 @@
-//! A Delta table of the inference log. Each piece of the journal is added only once, small files are merged, and old
-//! rows are removed.
+//! A Delta table of the inference log. Each segment of the journal is added only once, small files are
+//! merged, and old rows are removed.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -31,12 +31,13 @@ use crate::sink::RunKey;
 use crate::sink::delta::{columns, has, register_stores};
 use crate::storage::Folder;
 
-/// Most attempts to commit. An attempt can fail because another node commits at the same time.
+/// Maximum number of attempts to commit. An attempt can fail because another node commits at the same time.
 const TRIES_MAX: usize = 4;
 /// Number of files of similar size that are merged into one.
 const FILES_OF_A_SIZE: usize = 10;
 const FILE_BYTES_MAX: i64 = 128 << 20;
-/// Longest time that a query takes. It may still read files that were removed from the table after it began.
+/// Longest time that a query takes. It may still read files that were removed from the table after it
+/// started.
 const READ_TIME_MAX: Duration = Duration::from_hours(1);
 /// Longest time that a commit takes, with a wide margin: commits take minutes at most. A younger file that no
 /// commit names may still be committed.
@@ -46,18 +47,20 @@ const COMMITS_AWAITED: usize = 3;
 const COMMIT_WAIT: Duration = Duration::from_secs(5);
 /// Commits, and the names of removed files, are kept for one day instead of thirty and seven.
 const HISTORY_KEPT: Duration = Duration::from_hours(24);
-/// Each start of a node adds a marker with its last piece. That is needed only to repeat a write after a crash.
+/// Each start of a node adds a marker with its last segment. That is needed only to repeat a write after a
+/// crash.
 const MARKERS_KEPT: (&str, &str) = ("delta.setTransactionRetentionDuration", "interval 90 days");
-/// The subfolders that stand for the two locks of a local table. `forget` and the rewriting of a file exclude each other.
+/// The subfolders that serve as the two locks of a local table. `forget` and the rewriting of a file exclude
+/// each other.
 const REWRITING: &str = "";
-/// Appends share this lock, so that their files are not taken for those of a killed process.
+/// Appends share this lock, so that their files are not mistaken for those of a killed process.
 const APPENDING: &str = "_delta_log";
 
 pub struct InferenceLogTable {
     folder: Folder,
     /// Divides the times for which unused files stay; 1 outside tests.
     speedup: NonZeroU32,
-    /// Called often while long work gets on.
+    /// Called regularly while a long operation makes progress.
     pub(super) on_progress: fn(),
 }
 
@@ -68,7 +71,7 @@ pub struct Expired {
     pub before: i64,
 }
 
-/// Says who else writes to a table.
+/// Specifies which nodes write to a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Writers {
     ThisNode,
@@ -103,7 +106,7 @@ impl InferenceLogTable {
         Self { on_progress, ..self }
     }
 
-    /// The lock lasts until the file is dropped. `None` in a bucket, and if the table does not exist yet.
+    /// The lock is held until the file is dropped. `None` in a bucket, and if the table does not exist yet.
     async fn lock(
         &self,
         name: &str,
@@ -166,8 +169,8 @@ impl InferenceLogTable {
             .map_err(|error| self.wrong(&error))
     }
 
-    /// Adds the rows of a piece. If the piece is already in the table, nothing happens. Returns the number of request
-    /// parameters that were left out, because the table has too many columns for them.
+    /// Adds the rows of a segment. If the segment is already in the table, nothing happens. Returns the
+    /// number of request parameters that were left out, because the table has too many columns for them.
     pub async fn append(&self, piece: &RunKey, mut rows: InferenceLogRows) -> Result<usize, RowsError> {
         let mut outcome = Ok(());
         let mut left_out = 0;
@@ -257,7 +260,7 @@ impl InferenceLogTable {
         self.sweep(VacuumMode::Full, READ_TIME_MAX.max(COMMIT_TIME_MAX) / self.speedup.get()).await
     }
 
-    /// Tables of earlier releases lack the property.
+    /// Tables of earlier releases do not have the property.
     async fn limit_markers(&self) -> Result<(), RowsError> {
         let (Some(table), invalid) = (self.open().await?, |error| self.wrong(&error)) else { return Ok(()) };
         if table.snapshot().map_err(invalid)?.metadata().configuration().contains_key(MARKERS_KEPT.0) {
@@ -380,8 +383,8 @@ impl InferenceLogTable {
         Ok(super::query::context(&self.folder)?.read_table(files_table(paths, schema)?)?)
     }
 
-    /// Replaces the files by a single one with these rows. `changes` says that some of theirs are left out. Returns false if
-    /// another writer was faster.
+    /// Replaces the files by a single one with these rows. `changes` means that some of the files' rows are
+    /// left out. Returns false if another writer was faster.
     pub(super) async fn replace(
         &self,
         files: &[LogicalFileView],
@@ -409,7 +412,7 @@ impl InferenceLogTable {
         });
         let removed = files.iter().map(|file| Action::Remove(file.remove_action(changes)));
         let operation = if changes {
-            // The log must not repeat the condition, which may name the person to be forgotten.
+            // The log must not repeat the condition, which may name the person whose data is erased.
             DeltaOperation::Delete { predicate: None }
         } else {
             DeltaOperation::Optimize { predicate: None, target_size: FILE_BYTES_MAX }

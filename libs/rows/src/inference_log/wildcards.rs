@@ -40,7 +40,7 @@ struct StructColumn<'a> {
 }
 
 impl<'a> StructColumn<'a> {
-    /// The fields that stand in for a spoiled one; `None` for any other.
+    /// The fields that replace a spoiled one; `None` for any other.
     fn replacements(&self, field: &FieldRef) -> Option<Vec<&'a FieldRef>> {
         let names = self.spoiled?.get(field.name())?;
         Some(self.fields.iter().filter(|field| names.contains(field.name())).collect())

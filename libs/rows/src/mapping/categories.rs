@@ -1,4 +1,4 @@
-//! Compares the texts of a column with the categories of the input that it feeds.
+//! Compares the strings of a column with the categories of the input that it feeds.
 
 use std::sync::Arc;
 
@@ -8,8 +8,8 @@ use datafusion::arrow::datatypes::Field;
 use crate::column::cells_of;
 use crate::model::ColumnSpec;
 
-/// Replaces the cells of a CSV file or a workbook by what they stand for. Returns the number of texts that the model
-/// still does not know. `texts` have no nulls.
+/// Replaces the cells of a CSV file or a workbook by the categories that they match. Returns the number of
+/// strings that the model still does not know. `texts` have no nulls.
 pub(super) fn resolve(texts: &mut ArrayRef, field: &Field, input: &ColumnSpec) -> u64 {
     let (Some(known), Some(given)) = (&input.categories, texts.as_binary_opt::<i32>()) else { return 0 };
     let count =

@@ -22,8 +22,8 @@ use crate::model::{Element, Tensor};
 /// Precedes the name of an output if another column has that name.
 pub(crate) const OUTPUT_PREFIX: &str = "predicted_";
 
-/// The columns for answers to `rows` rows. `taken` holds the names of the columns beside them, which are
-/// avoided. Outputs in `lists` become lists even if each row has one value, or its classes have columns.
+/// The columns for predictions for `rows` rows. `taken` holds the names of the other output columns, which
+/// are avoided. Outputs in `lists` become lists even if each row has one value, or its classes have columns.
 pub fn columns(
     outputs: &[Tensor],
     rows: usize,
@@ -76,13 +76,13 @@ pub fn columns(
     Ok(columns)
 }
 
-/// Shape of the answer to a single row.
+/// Shape of the prediction for a single row.
 fn inner_shape(output: &Tensor, rows: usize) -> Result<Vec<usize>, String> {
     let lengths: Vec<usize> =
         output.shape.iter().map(|length| usize::try_from(*length).unwrap_or(0)).collect();
     match lengths.split_first() {
         Some((first, inner)) if *first == rows => Ok(inner.to_vec()),
-        // The answer may lack a batch axis.
+        // The prediction may be missing a batch axis.
         _ if rows == 1 => Ok(lengths),
         _ => Err(format!(
             "output '{}' has the shape {:?}, which does not fit {rows} rows",
@@ -147,7 +147,7 @@ fn texts(raw: &[u8]) -> Option<StringArray> {
     )
 }
 
-/// Converts to texts, or to bytes if one of the values is not UTF-8, such as an image.
+/// Converts to strings, or to bytes if one of the values is not UTF-8, such as an image.
 pub(crate) fn texts_or_bytes(raw: &[u8]) -> Option<ArrayRef> {
     let strings = byte_strings(raw)?;
     let texts: Result<Vec<&str>, _> = strings.iter().map(|bytes| str::from_utf8(bytes)).collect();
@@ -157,7 +157,7 @@ pub(crate) fn texts_or_bytes(raw: &[u8]) -> Option<ArrayRef> {
     })
 }
 
-/// Returns `None` if the last value is cut off.
+/// Returns `None` if the last value is truncated.
 fn byte_strings(raw: &[u8]) -> Option<Vec<&[u8]>> {
     let strings: Vec<&[u8]> = bytes_elements::slices(raw).collect();
     bytes_elements::check(raw, strings.len()).is_ok().then_some(strings)

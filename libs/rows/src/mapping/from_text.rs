@@ -1,4 +1,4 @@
-//! Parses the texts of a file as numbers of an input's type. A bad value rejects its row, not the column.
+//! Parses the strings of a file as numbers of an input's type. A bad value rejects its row, not the column.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::typing::{boolean, is_missing, is_missing_number, shortened};
 pub(super) struct Numbers {
     pub values: ArrayRef,
     pub wrong: Reasons,
-    /// Number of words such as `?` that stand for a missing value.
+    /// Number of words such as `?` that mean a missing value.
     pub missing: usize,
 }
 
@@ -90,7 +90,7 @@ fn read_flag(text: &str) -> Option<bool> {
     })
 }
 
-/// Accepts `7.0` and `1e3` as whole numbers too.
+/// Accepts `7.0` and `1e3` as integers too.
 fn whole(text: &str) -> Option<i64> {
     let number = text.parse::<f64>().ok()?;
     (number.fract() == 0.0 && number.abs() <= EXACT_BELOW).then_some(number as i64)

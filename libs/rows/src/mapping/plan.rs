@@ -13,9 +13,9 @@ use crate::column::{Traits, holds_images, is_only_declared};
 use crate::model::{ColumnSpec, Element};
 use crate::source::unclear;
 
-/// Most names that a message lists.
+/// Maximum number of names that a message lists.
 const NAMES_SHOWN: usize = 40;
-/// Most names that are searched for an exact match without an index.
+/// Maximum number of names that are searched for an exact match without an index.
 const SEARCHED_MAX: usize = 64;
 
 /// The flag that names the columns to copy.
@@ -49,7 +49,7 @@ pub struct Mapping {
 }
 
 impl Mapping {
-    /// Describes for people which columns feed each input.
+    /// Describes which columns feed each input.
     pub fn describe(&self, inputs: &[ColumnSpec]) -> String {
         let words = |(input, feed): (&ColumnSpec, &InputColumns)| match feed {
             InputColumns::Default if input.absent_as.is_some() => format!("{} from no column", input.name),
@@ -255,7 +255,7 @@ impl<'a> Names<'a> {
         exact.or_else(|| self.index.get_or_init(|| all().collect()).find(name))
     }
 
-    /// The place of each wanted name. Exact matches come first, and no place is given to two different names.
+    /// The index of each wanted name. Exact matches come first, and no index is given to two different names.
     fn assign<'w>(&self, wanted: impl Iterator<Item = &'w str>) -> Vec<Option<usize>> {
         let found: Vec<(&str, Option<usize>)> = wanted.map(|name| (name, self.find(name))).collect();
         let mut is_taken = vec![false; self.list.len()];
@@ -370,7 +370,7 @@ fn require_order(feed: &InputColumns, columns: &[FieldRef], input: &ColumnSpec) 
     }
 }
 
-/// Refuses columns that a file lacks, or whose numbers can be read in two ways.
+/// Refuses columns that a file does not have, or whose numbers can be read in two ways.
 fn require_readable<'a>(
     fed: impl Iterator<Item = &'a FieldRef>,
     input: &ColumnSpec,

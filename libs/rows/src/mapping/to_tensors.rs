@@ -34,11 +34,11 @@ pub type WrongRows = BTreeMap<usize, (String, String)>;
 
 pub struct InputValues<'a> {
     pub spec: &'a ColumnSpec,
-    /// Number of texts that are not among the categories of the input.
+    /// Number of strings that are not among the categories of the input.
     pub unknown_categories: u64,
-    /// In the type of the input.
+    /// The columns, converted to the type of the input.
     columns: Vec<ColumnValues>,
-    /// Set if the input takes gaps, and its own type cannot hold some of the values.
+    /// Set if the input takes missing values, and its own type cannot hold some of the values.
     widened: Option<Widened>,
     /// Shape of the value of each row; `None` if the rows may differ.
     common_shape: Option<Vec<i64>>,
@@ -47,7 +47,7 @@ pub struct InputValues<'a> {
 /// The columns of an integer or boolean input as FP64.
 struct Widened {
     columns: Vec<ColumnValues>,
-    /// The rows with gaps or fractions, in ascending order.
+    /// The rows with missing values or fractions, in ascending order.
     needed_by: Vec<usize>,
     /// The rows with integers that FP64 would round, in ascending order. They never share a tensor with those above.
     too_large: Vec<usize>,
@@ -61,7 +61,7 @@ struct ColumnValues {
 }
 
 /// Converts all columns that feed inputs. If some rows do not fit, returns only those. Adds the number of
-/// values such as `?`, which stand for missing numbers, to `missing`.
+/// values such as `?`, which mean missing numbers, to `missing`.
 pub fn convert<'a>(
     batch: &RecordBatch,
     inputs: &'a [ColumnSpec],
@@ -220,7 +220,8 @@ impl InputValues<'_> {
         (row..rows).take_while(|next| self.shape(*next) == first).count()
     }
 
-    /// The tensor for these rows, which must be alike. It is FP64 only if one of them needs that.
+    /// The tensor for these rows, which must be able to share a tensor. It is FP64 only if one of them needs
+    /// that.
     pub fn tensor(&self, rows: Range<usize>) -> Tensor {
         let inner = self.shape(rows.start).unwrap_or_default();
         let has_row_axis = self.spec.row_axes().len() < self.spec.shape.len() || self.spec.shape.is_empty();
@@ -417,8 +418,8 @@ fn written_lists(texts: &StringArray) -> (ArrayRef, Reasons) {
     (Arc::new(lists.finish()), invalid)
 }
 
-/// Converts the values to elements of this type without gaps. Returns the index of each value that would lose
-/// something, with the reason.
+/// Converts the values to elements of this type without missing values. Returns the index of each value that
+/// would lose something, with the reason.
 fn exactly(column: &ArrayRef, spec: &ColumnSpec, missing: &mut usize) -> Result<(ArrayRef, Reasons), String> {
     let element = spec.element;
     let wants_text = element == Element::Bytes;
@@ -516,7 +517,7 @@ fn arrow_type(element: Element) -> DataType {
 }
 
 /// Indexes of the values that the conversion has changed. Floats may be rounded, as they are in training;
-/// whole numbers must stay the same.
+/// integers must stay the same.
 fn changed(before: &ArrayRef, after: &ArrayRef) -> Vec<usize> {
     let source = before.data_type();
     let target = after.data_type();
@@ -542,7 +543,7 @@ fn changed(before: &ArrayRef, after: &ArrayRef) -> Vec<usize> {
             .filter(|place| was_lost(place) || (before.is_valid(*place) && differs(place)))
             .collect();
     }
-    // A whole number that fits an integer type keeps its value. For flags, only 0 and 1 are valid.
+    // An integer that fits an integer type keeps its value. For flags, only 0 and 1 are valid.
     let back = if target == &DataType::Boolean { cast(after, source).ok() } else { None };
     let differing = back.and_then(|back| distinct(&back, before).ok());
     let differs = |place: &usize| differing.as_ref().is_some_and(|differing| differing.value(*place));
@@ -616,7 +617,7 @@ fn raw(elements: &ArrayRef, element: Element, range: Range<usize>) -> Bytes {
     }
 }
 
-/// The bytes of the values, which stay where they are.
+/// The bytes of the values, without a copy.
 fn shared<T: ArrowNativeType>(values: ScalarBuffer<T>) -> Bytes {
     Bytes::from_owner(ScalarBuffer::<u8>::from(Buffer::from(values)))
 }

@@ -1,4 +1,4 @@
-//! Writes the answers of a model to many messages at once.
+//! Writes the predictions of a model to many messages at once.
 
 use std::collections::BTreeMap;
 
@@ -8,8 +8,8 @@ use serde_json::Value;
 use crate::mapping::from_tensors;
 use crate::model::Tensor;
 
-/// Builds the answer message for each row of `outputs`. `taken` are the names of the copied fields in ascending order,
-/// and each of `rows` has their JSON.
+/// Builds the output message for each row of `outputs`. `taken` are the names of the copied fields in
+/// ascending order, and each of `rows` has their JSON.
 pub fn write<'a>(
     taken: &[String],
     rows: impl ExactSizeIterator<Item = impl Iterator<Item = &'a str>>,
@@ -17,7 +17,7 @@ pub fn write<'a>(
 ) -> Result<Vec<Vec<u8>>, String> {
     let columns = from_tensors::columns(outputs, rows.len(), taken, &[])?;
     let options = EncoderOptions::default();
-    // The fields in the order of their names. `None` stands for a field of the message.
+    // The fields in the order of their names. `None` represents a field of the message.
     let mut fields: BTreeMap<&str, Option<NullableEncoder<'_>>> =
         taken.iter().map(|name| (name.as_str(), None)).collect();
     for (field, values) in &columns {
@@ -28,7 +28,7 @@ pub fn write<'a>(
         fields.into_iter().map(|(name, values)| (Value::from(name).to_string(), values)).collect();
     let mut answers: Vec<Vec<u8>> = Vec::with_capacity(rows.len());
     for (row, mut kept) in rows.enumerate() {
-        // Most answers are about as long as the one before.
+        // Most predictions are about as long as the one before.
         let mut text = Vec::with_capacity(answers.last().map_or(0, |before| before.len() + 16));
         for (name, values) in &mut fields {
             text.push(if text.is_empty() { b'{' } else { b',' });

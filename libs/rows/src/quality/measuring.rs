@@ -1,5 +1,5 @@
-//! Measures a scored table with the reader and the metrics of the quality gates. A table has no settings, so this file chooses
-//! the positive class, and says how the outputs were read.
+//! Measures a scored table with the reader and the metrics of the quality gates. A table has no settings, so
+//! this file chooses the positive class, and reports how the outputs were read.
 
 use starling_statistics::quality::{LabelledSample, Metric, NumberSample, Task};
 
@@ -131,7 +131,7 @@ impl ScoreCollector {
         self.read_and_measure(metric, (scores.width <= 2).then_some(positive), note)
     }
 
-    /// A plain count works for any number of classes, and takes stray labels for errors.
+    /// A plain count works for any number of classes, and counts unknown labels as errors.
     fn share(&self, right: u64, note: Option<String>) -> Measurement {
         Measurement { value: right as f64 / self.rows as f64, notes: note.into_iter().collect() }
     }

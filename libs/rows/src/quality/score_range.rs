@@ -37,7 +37,7 @@ impl ScoreRange {
         is_within && !self.has_other_sums && !self.is_named_logit()
     }
 
-    /// Whether single values can be cut at 0.
+    /// Whether single values can be thresholded at 0.
     pub(super) fn are_logits(&self) -> bool {
         let is_near_probabilities =
             |low: f64, high: f64| low > -OVERSHOOT && (0.5..1.0 + OVERSHOOT).contains(&high);

@@ -2,7 +2,7 @@
 
 use super::score_range::{ScoreRange, largest};
 
-/// Most values that are kept. Two for each of the most rows fit.
+/// Maximum number of values that are kept. That allows two per row at the row limit.
 const VALUES_MAX: usize = 1 << 25;
 
 #[derive(Debug, Default)]
@@ -12,7 +12,7 @@ pub(super) struct Scores {
     pub column: Option<usize>,
     /// Names of the output's columns; empty if the model gives none.
     pub classes: Vec<String>,
-    /// Rows with finite values, with others, and without any.
+    /// Numbers of rows with finite values, with non-finite values, and without values.
     rows: u64,
     non_finite_rows: u64,
     empty_rows: u64,
@@ -83,7 +83,7 @@ impl Scores {
         (self.values.len() == self.rows as usize * self.width).then(|| self.values.chunks(self.width.max(1)))
     }
 
-    /// The class that high values stand for, if the model names it.
+    /// The class that high values represent, if the model names it.
     pub(super) fn scored_class(&self) -> Option<&str> {
         let class = self.column.map_or_else(|| self.classes.last(), |column| self.classes.get(column));
         if self.classes.len() > 1 { class.map(String::as_str) } else { None }

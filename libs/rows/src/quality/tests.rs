@@ -8,7 +8,7 @@ use starling_statistics::quality::Metric;
 
 use super::*;
 
-/// The output `score` has the given column, if any. An id stands between the truth and the outputs, as `--keep`
+/// The output `score` has the given column, if any. An id is between the label and the outputs, as `--keep`
 /// puts it there.
 async fn measured(
     truth: ArrayRef,

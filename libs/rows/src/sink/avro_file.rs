@@ -40,7 +40,7 @@ impl AvroFile {
     }
 }
 
-/// Refuses whole numbers that are larger than Avro's `long`.
+/// Refuses integers that are larger than Avro's `long`.
 fn require_longs(rows: &RecordBatch) -> Result<(), RowsError> {
     for (column, field) in rows.columns().iter().zip(rows.schema_ref().fields()) {
         let largest = column.as_primitive_opt::<UInt64Type>().and_then(max);

@@ -27,7 +27,8 @@ pub(super) fn file_name(target: &SinkTarget, run: &RunKey, piece: &str) -> Strin
     format!("{FOLDER}/{prefix}{run}-{piece}.ndjson")
 }
 
-/// Whether the name ends with a cluster, a job, a run and a piece. The user may keep other files in the folder.
+/// Whether the name ends with a cluster, a job, a run and a chunk. The user may keep other files in the
+/// folder.
 fn is_from_job(path: &str) -> bool {
     let name =
         path.rsplit(['/', ',']).next().and_then(|name| name.strip_suffix(".ndjson")).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Protects texts from being run as formulas when a spreadsheet opens the file.
+//! Protects strings from being run as formulas when a spreadsheet opens the file.
 
 use std::sync::Arc;
 

@@ -317,8 +317,8 @@ fn other_columns(path: &str, reason: String) -> RowsError {
     RowsError::file(path, Reason::quoting("the Delta table has other columns than the output", reason))
 }
 
-/// Type in which a Delta table stores this one. Tables have a single type each for texts, bytes and lists, no
-/// unsigned or half-precision numbers, and UTC as their only time zone.
+/// Type in which a Delta table stores this one. Tables have a single type each for strings, bytes and lists,
+/// no unsigned or half-precision numbers, and UTC as their only time zone.
 pub(crate) fn storable(data_type: &DataType) -> DataType {
     let field = |field: &FieldRef| Arc::new((**field).clone().with_data_type(storable(field.data_type())));
     match data_type {
@@ -413,7 +413,7 @@ pub(crate) mod tests {
     use super::*;
     use crate::sink::{Sink, SinkFormat, require_free};
 
-    /// Creates an empty table as other tools do, with one column `id` of whole numbers.
+    /// Creates an empty table as other tools do, with one column `id` of integers.
     pub(crate) fn make_table(folder: &Path, protocol: &str, of_column: &str, properties: &str) {
         let column = format!(r#"{{"name":"id","type":"long","nullable":true,"metadata":{of_column}}}"#);
         let schema = serde_json::to_string(&format!(r#"{{"type":"struct","fields":[{column}]}}"#)).unwrap();

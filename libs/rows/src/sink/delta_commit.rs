@@ -16,9 +16,9 @@ use super::{IfExists, SinkTarget, delta};
 use crate::RowsError;
 use crate::storage::Folder;
 
-/// Most attempts that lose to another writer's commit.
+/// Maximum number of attempts that lose to another writer's commit.
 const RACES_MAX: u32 = 20;
-/// Most attempts that fail while the table stays as it is.
+/// Maximum number of attempts that fail while the table stays as it is.
 const FAILURES_MAX: u32 = 4;
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
@@ -131,7 +131,7 @@ async fn try_to_commit(
         .with_max_retries(0);
     let mut actions = Vec::from_iter(written.added.iter().cloned().map(Action::Add));
     let Some(table) = table else {
-        // The table is created by the same commit that adds the rows, so nobody sees it empty.
+        // The table is created by the same commit that adds the rows, so no reader sees it empty.
         let created = CreateBuilder::new()
             .with_location(folder.url.as_str())
             .with_columns(written.columns.iter().cloned())

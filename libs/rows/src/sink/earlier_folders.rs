@@ -7,7 +7,7 @@ use crate::RowsError;
 use crate::address::Partition;
 use crate::storage::Folder;
 
-/// Most folders that one search visits. More than the hours of ten years.
+/// Maximum number of folders that one search visits. More than the hours of ten years.
 const VISITED_MAX: usize = 100_000;
 
 /// Yields the folders that match a pattern, the newest by their names first.

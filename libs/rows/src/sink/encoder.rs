@@ -22,7 +22,7 @@ pub(crate) enum FileEncoder {
 }
 
 impl FileEncoder {
-    /// The ending of `name` selects the compression of text formats.
+    /// The extension of `name` selects the compression of text formats.
     pub(crate) fn new(
         format: SinkFormat,
         schema: &SchemaRef,

@@ -1,4 +1,4 @@
-//! Tells whether a destination has rows. The output of a run without rows blocks no later run.
+//! Checks whether a destination has rows. The output of a run without rows blocks no later run.
 
 use datafusion::parquet::file::metadata::{ParquetMetaData, ParquetMetaDataReader};
 
@@ -51,7 +51,7 @@ async fn is_empty(folder: &Folder, file: &str) -> Result<bool, RowsError> {
     })
 }
 
-/// `None` if the file is no Parquet.
+/// `None` if the file is not Parquet.
 pub(super) async fn parquet_footer(
     folder: &Folder,
     file: &str,

@@ -155,8 +155,8 @@ impl FolderSink {
     }
 }
 
-/// Refuses a folder that has rows, unless the user chose to append or replace. Returns the files without rows that the
-/// output takes the place of. Files whose names begin with `ours` are ignored.
+/// Refuses a folder that has rows, unless the user chose to append or replace. Returns the files without rows
+/// that the output replaces. Files whose names begin with `ours` are ignored.
 pub(super) async fn require_empty(
     folder: &Folder,
     existing: Option<IfExists>,

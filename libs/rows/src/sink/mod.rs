@@ -46,7 +46,7 @@ pub use self::target::{IfExists, SinkFormat, SinkTarget};
 use crate::RowsError;
 use crate::storage::is_in_bucket;
 
-/// Name of the only piece of a run that a single process writes.
+/// Name of the only chunk of a run that a single process writes.
 const PIECE: &str = "0";
 
 /// Receives the rows of a run. If it is dropped before `finish`, it leaves nothing behind.
@@ -57,7 +57,7 @@ enum Kind {
     File(FileSink),
     Folder(Box<FolderSink>),
     Delta(Box<DeltaSink>),
-    /// The rows form a single piece, which is committed as soon as it is complete.
+    /// The rows form a single chunk, which is committed as soon as it is complete.
     Table(Box<StagedSink>, SinkTarget, RunKey),
 }
 
@@ -145,8 +145,8 @@ impl Sink {
     }
 }
 
-/// Notes that the reader of standard output is gone. Some encoders return errors only as text, which does not
-/// tell.
+/// Notes that the reader of standard output is gone. Some encoders return errors only as text, which hides
+/// the cause.
 struct Stdout {
     reader_is_gone: Arc<AtomicBool>,
 }

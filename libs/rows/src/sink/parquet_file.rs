@@ -19,9 +19,10 @@ use crate::cores;
 /// A row group is kept in memory until it is complete.
 const ROW_GROUP_BYTES: usize = 32 << 20;
 const ROW_GROUP_ROWS: usize = 1 << 20;
-/// Rows are encoded together once they have this size. Of fewer, the cores would spend more time on sharing.
+/// Rows are encoded together once they have this size. Smaller chunks cost more to distribute among the cores
+/// than they save.
 const SHARED_BYTES: usize = 4 << 20;
-/// Whole numbers are looked up in a dictionary until it has this size. Identifiers fill it soon, and are then
+/// Integers are looked up in a dictionary until it has this size. Identifiers fill it soon, and are then
 /// written as they are.
 const NUMBERS_BYTES: usize = 64 << 10;
 
@@ -32,7 +33,7 @@ pub(crate) struct ParquetFile {
     /// Rows that are not encoded yet, and their size.
     waiting: Vec<RecordBatch>,
     waiting_bytes: usize,
-    /// Columns of the row group that has begun; empty if none has.
+    /// Columns of the open row group; empty if none is open.
     columns: Vec<Column>,
     /// Number of rows in `columns`.
     rows: usize,
@@ -128,7 +129,7 @@ impl Column {
     }
 }
 
-/// Leaves out what costs time and helps nobody: dictionaries of fractions, and the smallest and largest
+/// Disables features that cost time without benefit: dictionaries of floats, and the smallest and largest
 /// element of all lists.
 fn properties(schema: &SchemaRef) -> Result<WriterProperties> {
     let mut properties = WriterProperties::builder().set_compression(Compression::SNAPPY);

@@ -1,5 +1,5 @@
-//! Binds rows to the partition that their destination names. If they have its column, every value must be the address's.
-//! If they lack it, the address supplies it.
+//! Binds rows to the partition that their destination names. If they have its column, every value must be the
+//! address's. If they do not have it, the address supplies it.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ impl PartitionBinding {
         Self { partition: partition.clone(), whole: rows }
     }
 
-    /// Adds the columns that the rows lack. `table` has their types, if it exists.
+    /// Adds the columns that the rows do not have. `table` has their types, if it exists.
     pub(super) fn for_table(partition: &Partition, rows: &Schema, table: &Schema) -> Self {
         let mut fields = rows.fields().to_vec();
         for name in partition.columns() {
@@ -102,7 +102,8 @@ impl PartitionBinding {
     }
 }
 
-/// Texts are read in the destination's type. Other values keep their own, so that no cast hides a difference.
+/// Strings are read in the destination's type. Other values keep their own, so that no cast hides a
+/// difference.
 fn differs(values: &ArrayRef, of_destination: &DataType, wanted: Option<&str>) -> Result<bool, RowsError> {
     let own = storable(values.data_type());
     let Some(wanted) = wanted else {

@@ -25,7 +25,7 @@ pub struct PlannedTarget {
 }
 
 impl SinkTarget {
-    /// `kept` are the columns that the user has asked for by name. Creates nothing.
+    /// `kept` are the columns that the user has requested by name. Creates nothing.
     pub async fn resolve(mut self, kept: &[String]) -> Result<Self, RowsError> {
         let (name, is_folder) = match &self.destination {
             _ if self.placement.is_resolved => return Ok(self),
@@ -139,8 +139,8 @@ impl SinkTarget {
         Ok(())
     }
 
-    /// Keeps the partition columns in the files if some rows have other values than the address, because pieces cannot
-    /// agree on that later. `kept` are the columns of `source` that reach the output.
+    /// Keeps the partition columns in the files if some rows have other values than the address, because
+    /// chunks cannot agree on that later. `kept` are the columns of `source` that reach the output.
     pub async fn fit_to(&mut self, source: Source, kept: &[String]) -> Result<(), RowsError> {
         let columns = Vec::from_iter(
             kept.iter().filter(|it| self.partition().columns().any(|own| own == *it)).cloned(),

@@ -1,5 +1,5 @@
-//! Output that several processes write in pieces and one process commits. The rows appear exactly once, even
-//! if pieces or the commit are repeated or come late.
+//! Output that several processes write in chunks and one process commits. The rows appear exactly once, even
+//! if chunks or the commit are repeated or come late.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -49,9 +49,9 @@ impl fmt::Display for RunKey {
     }
 }
 
-/// Job name of runs that no cluster started. Their number is the time when they began, in nanoseconds.
+/// Job name of runs that no cluster started. Their number is the time when they started, in nanoseconds.
 pub(crate) const LOCAL: &str = "run";
-/// A local run that began this much earlier is over.
+/// A local run that started this much earlier is over.
 const LOCAL_RUN_MAX: i64 = 7 * 24 * 3600 * 1_000_000_000;
 
 impl RunKey {
@@ -76,7 +76,7 @@ impl RunKey {
     }
 }
 
-/// Receives the rows of one piece of a run. If two processes write the same piece, they write the same rows.
+/// Receives the rows of one chunk of a run. If two processes write the same chunk, they write the same rows.
 pub struct StagedSink {
     folder: Option<Folder>,
     destination: String,
@@ -94,7 +94,7 @@ enum Kind {
 }
 
 impl StagedSink {
-    /// `piece` names the piece within the run.
+    /// `piece` names the chunk within the run.
     pub async fn open(
         target: &SinkTarget,
         run: &RunKey,
@@ -157,7 +157,7 @@ impl StagedSink {
         }
     }
 
-    /// Completes the piece, so that it can be committed.
+    /// Completes the chunk, so that it can be committed.
     pub async fn finish(self) -> Result<(), RowsError> {
         let Self { folder, run, piece, kind, .. } = self;
         match (kind, folder) {
@@ -205,7 +205,7 @@ pub async fn require_free(target: &SinkTarget) -> Result<(), RowsError> {
     }
 }
 
-/// Stores the rows of a piece that could not be scored, in the format of the quarantine.
+/// Stores the rows of a chunk that could not be scored, in the format of the quarantine.
 pub async fn stage_bad_rows(
     target: &SinkTarget,
     run: &RunKey,
@@ -220,7 +220,7 @@ pub async fn stage_bad_rows(
     folder.put(&run.staged(&format!("{piece}.bad")), content).await
 }
 
-/// Exports the rows of a database to a file beside the output, where all nodes can read it. Returns its
+/// Exports the rows of a database to a file next to the output, where all nodes can read it. Returns its
 /// address, or `None` if the output goes to a database too and there is no such folder.
 pub async fn stage_input(
     target: &SinkTarget,
@@ -310,7 +310,7 @@ async fn is_committed(folder: &Folder, format: SinkFormat, run: &RunKey) -> Resu
     }
 }
 
-/// Commits all pieces. Does nothing if the run is committed already.
+/// Commits all chunks. Does nothing if the run is committed already.
 pub async fn commit(target: &SinkTarget, run: &RunKey, pieces: &[String]) -> Result<(), RowsError> {
     if let Destination::Table(table) = &target.destination {
         return block_in_place(|| table.commit(target, run, pieces));
@@ -344,7 +344,7 @@ pub async fn commit(target: &SinkTarget, run: &RunKey, pieces: &[String]) -> Res
     tidy(&folder, run).await
 }
 
-/// Whether no other run has begun to show its files, and has not finished.
+/// Whether no other run is in the middle of publishing its files.
 async fn is_last_commit(folder: &Folder, run: &RunKey) -> Result<bool, RowsError> {
     let staged = folder.below(STAGING).await?;
     let runs =
@@ -489,7 +489,7 @@ mod tests {
         sink.finish().await.unwrap();
     }
 
-    /// Writes rows 1 to 3 of the first run in two pieces, without committing them.
+    /// Writes rows 1 to 3 of the first run in two chunks, without committing them.
     async fn stage_two(to: &Path) -> (SinkTarget, [String; 2]) {
         let target =
             SinkTarget::parse(&to.join("").display().to_string(), None, Some(IfExists::Append)).unwrap();
@@ -573,7 +573,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let to = folder.path().join("scores");
         let (target, pieces) = stage_two(&to).await;
-        // A folder blocks the name of the second piece.
+        // A folder blocks the name of the second chunk.
         let blocked = to.join("part-c0ffee-7-1-1-0-9.parquet/x");
         fs::create_dir_all(&blocked).unwrap();
         assert!(commit(&target, &run(1), &pieces).await.is_err());
@@ -593,7 +593,7 @@ mod tests {
         stage(&target, &run(1), &pieces[0], &[1, 2]).await;
         assert!(!to.join(DONE).exists());
         commit(&target, &run(1), &pieces).await.unwrap();
-        // A slow process writes its piece again, and another one repeats the commit.
+        // A slow process writes its chunk again, and another one repeats the commit.
         stage(&target, &run(1), &pieces[0], &[1, 2]).await;
         commit(&target, &run(1), &pieces).await.unwrap();
         assert_eq!(seen(&to).await, [1, 2, 3]);
@@ -644,7 +644,7 @@ mod tests {
         let target = SinkTarget::parse(&to.join("").display().to_string(), None, None).unwrap();
         let mut sink = StagedSink::open(&target, &run(1), "0", rows(&[]).schema()).await.unwrap();
         sink.write(rows(&[1])).await.unwrap();
-        // The process is killed before it completes the piece.
+        // The process is killed before it completes the chunk.
         std::mem::forget(sink);
         stage(&target, &run(2), "0", &[2]).await;
         commit(&target, &run(2), &["0".to_owned()]).await.unwrap();

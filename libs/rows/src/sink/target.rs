@@ -29,7 +29,7 @@ pub enum IfExists {
 }
 
 impl SinkFormat {
-    /// Ending of the files in a folder.
+    /// Extension of the files in a folder.
     pub(super) fn ending(self) -> &'static str {
         match self {
             Self::Parquet | Self::Delta => "parquet",
@@ -51,11 +51,11 @@ pub struct SinkTarget {
     pub(super) placement: ResolvedTarget,
 }
 
-/// The facts that [`SinkTarget::resolve`] finds.
+/// The table and partition that [`SinkTarget::resolve`] finds.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct ResolvedTarget {
     pub is_resolved: bool,
-    /// Whether a node of an earlier release may write a piece or commit them.
+    /// Whether a node of an earlier release may write a chunk or commit them.
     pub is_shared_with_older_nodes: bool,
     /// Whether a node that knows no partitions of bad rows may commit a later run.
     pub has_plain_bad_rows: bool,
@@ -75,7 +75,7 @@ pub(super) enum Destination {
 
 impl SinkTarget {
     /// Parses the destination. `-` is standard output. An existing folder, or a name that ends with `/`, is a
-    /// folder. The ending of a file selects the format, unless `format` is given.
+    /// folder. The extension of a file selects the format, unless `format` is given.
     pub fn parse(
         to: &str,
         format: Option<SinkFormat>,
@@ -144,7 +144,7 @@ impl SinkTarget {
         }
     }
 
-    /// Writes as nodes of an earlier release do, and refuses what they would harm.
+    /// Writes as nodes of an earlier release do, and refuses targets that they would corrupt.
     pub fn with_older_nodes(mut self) -> Self {
         self.placement.is_shared_with_older_nodes = true;
         self

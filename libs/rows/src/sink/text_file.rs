@@ -15,7 +15,7 @@ use super::unmarked_text;
 use crate::written_numbers::WrittenNumbers;
 use crate::{RowsError, cores};
 
-/// A core formats at least this many rows. Of fewer, the cores would spend more time on sharing.
+/// A core formats at least this many rows. Smaller chunks cost more to distribute than they save.
 const SHARED_ROWS: usize = 1_024;
 
 pub(crate) struct TextFile {
@@ -30,7 +30,7 @@ pub(super) enum LineFormat {
 }
 
 impl TextFile {
-    /// The ending of `name` selects the compression.
+    /// The extension of `name` selects the compression.
     pub(super) fn new(
         lines: LineFormat,
         schema: &SchemaRef,
@@ -85,7 +85,8 @@ impl LineFormat {
     }
 }
 
-/// Prepares rows for CSV: lists and objects become JSON, and texts are protected from being run as formulas.
+/// Prepares rows for CSV: lists and objects become JSON, and strings are protected from being run as
+/// formulas.
 fn flat(rows: &RecordBatch) -> Result<RecordBatch, RowsError> {
     let mut fields: Vec<FieldRef> = Vec::with_capacity(rows.num_columns());
     let mut columns: Vec<ArrayRef> = Vec::with_capacity(rows.num_columns());
@@ -97,7 +98,7 @@ fn flat(rows: &RecordBatch) -> Result<RecordBatch, RowsError> {
     Ok(RecordBatch::try_new(Arc::new(Schema::new(fields)), columns)?)
 }
 
-/// Converts lists and objects to JSON texts, for formats that hold a single value in each cell.
+/// Converts lists and objects to JSON strings, for formats that hold a single value in each cell.
 pub(crate) fn as_json(field: &FieldRef, column: &ArrayRef) -> Result<ArrayRef, RowsError> {
     let options = EncoderOptions::default();
     let mut encoder = make_encoder(field, column, &options)?;
@@ -115,7 +116,7 @@ pub(crate) fn as_json(field: &FieldRef, column: &ArrayRef) -> Result<ArrayRef, R
     Ok(Arc::new(cells.finish()))
 }
 
-/// A stream that compresses its bytes, if the file name asks for it.
+/// A stream that compresses its bytes, if the file name requests it.
 enum Packed {
     Plain(BufWriter<FileWriter>),
     Gzip(flate2::write::GzEncoder<BufWriter<FileWriter>>),
@@ -152,7 +153,7 @@ impl Write for Packed {
         }
     }
 
-    /// A compressed stream is not flushed: each flush makes it larger, and nobody reads it before it is
+    /// A compressed stream is not flushed: each flush makes it larger, and nothing reads it before it is
     /// complete.
     fn flush(&mut self) -> io::Result<()> {
         match self {

@@ -180,7 +180,7 @@ pub(super) fn text_format(format: InputFormat) -> Option<TextFormat> {
 fn common_format(files: &[InputFile]) -> Result<InputFormat, RowsError> {
     let mut common: Option<(InputFormat, &InputFile)> = None;
     for file in files {
-        // Checking a remote file means fetching it, so a name with the same ending is taken as proof.
+        // Checking a remote file means fetching it, so a name with the same extension is taken as proof.
         if file.file.is_remote() && common.is_some_and(|(_, first)| first.ending() == file.ending()) {
             continue;
         }
@@ -206,7 +206,7 @@ pub struct Plan {
     format: InputFormat,
     /// Columns of all files together: an Arrow stream without rows, in Base64.
     schema: String,
-    /// Name of each partition column, and whether it holds whole numbers.
+    /// Name of each partition column, and whether it holds integers.
     partitions: Vec<(String, bool)>,
     files: Vec<PlannedFile>,
     row_bytes: u64,
@@ -275,7 +275,7 @@ impl Plan {
         Ok(serde_json::from_reader(zstd::Decoder::new(&*packed)?).map_err(std::io::Error::other)?)
     }
 
-    /// A plan with a single part, for the whole answer of a database.
+    /// A plan with a single part, for the entire result of a database query.
     pub fn from_database() -> Self {
         let format = InputFormat::Parquet;
         let parts = vec![Vec::new()];

@@ -1,4 +1,5 @@
-//! The types that a source table declares. Its files may have other types, or lack a column that was added later.
+//! The types that a source table declares. Its files may have other types, or be missing a column that was
+//! added later.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -39,7 +40,7 @@ fn table_schema(files: &[InputFile]) -> Option<Schema> {
 }
 
 impl Catalog {
-    /// Declares the types of a Delta table, and adds its columns that the files lack.
+    /// Declares the types of a Delta table, and adds its columns that the files do not have.
     pub(super) fn follow_table(&mut self) {
         let Some(table) = table_schema(&self.files) else { return };
         let stored = self.found.schema.fields();

@@ -45,12 +45,12 @@ impl InputFile {
         Self { name, file: FileHandle::Local(path), partitions: Vec::new(), table: None }
     }
 
-    /// Ending after the first dot, such as `csv` or `csv.gz`.
+    /// Extension after the first dot, such as `csv` or `csv.gz`.
     pub(super) fn ending(&self) -> Option<&str> {
         self.name.rsplit('/').next()?.split_once('.').map(|(_, ending)| ending)
     }
 
-    /// A file that was found earlier with this size, so its bucket need not be asked again.
+    /// A file that was found earlier with this size, so its bucket need not be queried again.
     pub(super) fn known(name: &str, size: u64) -> Result<Self, RowsError> {
         if !is_in_bucket(name) {
             return Self::local(PathBuf::from(name));
@@ -143,7 +143,7 @@ async fn find_at(address: &str) -> Result<Vec<InputFile>, RowsError> {
     Ok(found)
 }
 
-/// The Delta table that has the folders before the first pattern character. Its log stands for the listing.
+/// The Delta table that has the folders before the first pattern character. Its log replaces the listing.
 async fn table_around(address: &str) -> Result<Option<EnclosingTable>, RowsError> {
     let address = address.strip_prefix("file://").unwrap_or(address);
     if address.contains("://") && !is_in_bucket(address) {
@@ -164,7 +164,7 @@ async fn table_around(address: &str) -> Result<Option<EnclosingTable>, RowsError
     Ok(table.map(whole).filter(|table| is_in_log(table, Path::new(address))))
 }
 
-/// A table's data files are Parquet, so a file that is named with another ending only lies beside them.
+/// A table's data files are Parquet, so a file that is named with another extension is not part of the table.
 fn is_in_log(table: &EnclosingTable, path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let is_other = |ending: &str| ending != "parquet" && ending.chars().all(char::is_alphanumeric);
@@ -259,7 +259,7 @@ fn has_matched_hidden(pattern: &str, folder: &str) -> bool {
 }
 
 /// Walks through the folders and skips hidden names. A Delta table is added to `tables`, because only its log
-/// tells which files belong to it.
+/// records which files belong to it.
 fn walk(
     path: &Path,
     folders_max: usize,

@@ -49,9 +49,9 @@ const TEXT_BYTES: usize = 4096;
 /// A source whose format is known. It can still be read from its beginning.
 pub(super) struct RecognisedSource {
     pub format: InputFormat,
-    /// Texts are decoded to UTF-8.
+    /// Strings are decoded to UTF-8.
     pub source: ByteSource,
-    /// Tells the user how a text was decoded.
+    /// Reports how a text was decoded.
     pub note: Option<String>,
 }
 

@@ -66,7 +66,7 @@ use crate::{RowsError, database, memory, unknown_names};
 /// Name of the table in SQL.
 pub const TABLE: &str = "input";
 
-/// Most rows in a batch. A model receives one batch at a time, or a smaller piece of it.
+/// Maximum number of rows in a batch. A model receives one batch at a time, or a smaller part of it.
 pub const BATCH_ROWS: usize = 8192;
 pub const LARGE_BATCH_ROWS: usize = 4 * BATCH_ROWS;
 
@@ -77,13 +77,13 @@ pub struct Selection {
     pub from: Vec<String>,
     /// Condition in SQL that a row must meet.
     pub filter: Option<String>,
-    /// A whole SQL query over the table `input`.
+    /// A complete SQL query over the table `input`.
     pub query: Option<String>,
-    /// Most rows to read.
+    /// Maximum number of rows to read.
     pub limit: Option<usize>,
     /// Columns of text files that are read as text even if they look like numbers, in lower case.
     pub texts: Vec<String>,
-    /// Form of CSV files, as far as the user states it.
+    /// Format of CSV files, as far as the user states it.
     pub csv: CsvForm,
     /// Columns that are copied to the output keep the text of the file instead of being converted to their
     /// types.
@@ -115,13 +115,13 @@ pub struct Source {
     is_repeatable: bool,
     /// Whether a query or a condition selects the rows.
     pub(crate) has_sql: bool,
-    /// Copy of standard input or of a database's answer. Dropping it deletes the file.
+    /// Copy of standard input or of a query result. Dropping it deletes the file.
     _spooled: Option<NamedTempFile>,
     _folder: Option<Arc<TempDir>>,
 }
 
 impl Source {
-    /// Looks at the files without reading their rows. Rows that cannot be read will go to `quarantine`.
+    /// Inspects the files without reading their rows. Rows that cannot be read will go to `quarantine`.
     pub async fn open(selection: &Selection, quarantine: Arc<Quarantine>) -> Result<Self, RowsError> {
         if let Some((name, piped)) = piped::open(&selection.from, &selection.csv).await? {
             return Self::piped(&name, piped, selection, quarantine).await;
@@ -329,7 +329,7 @@ impl Source {
         self.known_rows
     }
 
-    /// Returns a function that tells the share of the text files read so far, from 0 to 1; `None` for other
+    /// Returns a function that reports the share of the text files read so far, from 0 to 1; `None` for other
     /// formats.
     pub fn share_read(&self) -> impl Fn() -> Option<f64> + Send + use<> {
         let bytes = self.bytes;
@@ -406,7 +406,7 @@ impl Source {
     }
 }
 
-/// The places of a source's columns, by their names.
+/// The indexes of a source's columns, by their names.
 struct Finder<'a>(HashMap<&'a str, usize>);
 
 impl Finder<'_> {
@@ -562,7 +562,7 @@ pub(crate) fn is_table(path: &Path) -> bool {
     opened.is_some_and(|told| told.format != InputFormat::Ndjson)
 }
 
-/// Looks at all files and divides them into parts.
+/// Inspects all files and divides them into parts.
 pub struct Planner {
     catalog: Catalog,
 }

@@ -1,4 +1,4 @@
-//! Refuses the data files of Iceberg, Hudi and Spark's streams. Only their metadata tells which rows count.
+//! Refuses the data files of Iceberg, Hudi and Spark's streams. Only their metadata records which rows count.
 
 use std::collections::BTreeSet;
 
@@ -85,7 +85,7 @@ async fn only_appends(root: &str) -> Option<bool> {
     let metadata: Value =
         serde_json::from_slice(&folder.get(&names.max_by_key(version)?).await.ok()??).ok()?;
     let snapshots = metadata["snapshots"].as_array()?;
-    // After a rollback, or beside a branch, the last snapshot is not the current one.
+    // After a rollback, or if there is a branch, the last snapshot is not the current one.
     let is_current = snapshots.last()?["snapshot-id"] == metadata["current-snapshot-id"];
     let is_linear = snapshots.windows(2).all(|pair| pair[1]["parent-snapshot-id"] == pair[0]["snapshot-id"]);
     Some(is_current && is_linear && snapshots.iter().all(|it| it["summary"]["operation"] == "append"))

@@ -70,7 +70,7 @@ fn value<'a>(file: &'a InputFile, name: &str) -> Option<&'a str> {
 }
 
 impl PartitionColumn {
-    /// Name, and whether the column holds whole numbers, for a [`Plan`](super::Plan).
+    /// Name, and whether the column holds integers, for a [`Plan`](super::Plan).
     pub(super) fn to_plan(&self) -> (String, bool) {
         (self.name.clone(), self.kind == ColumnType::Integer)
     }

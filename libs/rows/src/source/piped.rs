@@ -18,7 +18,7 @@ const STDIN: &str = "standard input";
 
 pub(super) enum PipedInput {
     Text(OpenedText, TextFormat),
-    /// A copy of the whole input: the other formats have their index at the end.
+    /// A copy of the entire input: the other formats have their index at the end.
     Copy(NamedTempFile),
 }
 

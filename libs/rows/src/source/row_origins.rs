@@ -1,4 +1,4 @@
-//! Two columns that travel with the rows and tell the file and line each row came from.
+//! Two columns that are passed along with the rows and record the file and line each row came from.
 
 use std::sync::Arc;
 
@@ -32,8 +32,8 @@ impl RowOrigins {
         [FILE, NUMBER]
     }
 
-    /// `passed` is the number of rows before this batch. It gives the row number if the batch lacks the two
-    /// columns.
+    /// `passed` is the number of rows before this batch. It gives the row number if the batch does not have
+    /// the two columns.
     pub(super) fn get(&self, batch: &RecordBatch, row: usize, passed: u64) -> RowOrigin {
         let file = batch.column_by_name(FILE).and_then(|column| column.as_primitive_opt::<Int32Type>());
         let number = batch.column_by_name(NUMBER).and_then(|column| column.as_primitive_opt::<Int64Type>());

@@ -24,12 +24,12 @@ use super::watchdog::ClientWatchdog;
 use super::{Start, Stream, registry, retention};
 use crate::RowsError;
 
-/// Longest wait for an answer of the brokers. After that, the stream tries again.
+/// Longest wait for a response from the brokers. After that, the stream tries again.
 pub(super) const BROKER_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time after which the broker aborts a transaction that nobody ends. Until then, readers of the topic have
+/// Time after which the broker aborts a transaction that was left open. Until then, readers of the topic have
 /// to wait.
 const TRANSACTION_TIMEOUT_MS: &str = "45000";
-/// A client that has been silent for this long loses its partitions.
+/// A client that has been unresponsive for this long loses its partitions.
 const SESSION_TIMEOUT_MS: &str = "10000";
 
 /// Longest wait for the client to request its first token, which it does at once.
@@ -149,7 +149,7 @@ pub(super) struct Setup<'a> {
 }
 
 impl<'a> Setup<'a> {
-    /// Fails if the properties ask for something that is not supported.
+    /// Fails if the properties request something that is not supported.
     pub(super) fn new(stream: &'a Stream, has_schemas: bool) -> Result<Self, RowsError> {
         let (tokens, mut properties) = TokenProvider::take(&stream.properties)?;
         properties.retain(|name, _| !registry::is_of_registry(name));
@@ -288,7 +288,7 @@ impl<'a> Setup<'a> {
     }
 
     /// The group that the properties name. If the stream has already committed under its own name, it keeps
-    /// that: otherwise all messages would be answered again.
+    /// that: otherwise all messages would be scored again.
     fn group(&self, brokers: &str, topic: &str, watchdog: &ClientWatchdog) -> Result<&str, KafkaError> {
         let own = self.stream.group.as_str();
         let named = self.properties.get(GROUP).map_or(own, String::as_str);
@@ -311,7 +311,7 @@ impl<'a> Setup<'a> {
             .set("partitioner", "murmur2_random")
             .set("linger.ms", "5");
         if !self.properties.contains_key("message.max.bytes") {
-            // The topic limits the size of answers, so the client's own limit is set high.
+            // The topic limits the size of predictions, so the client's own limit is set high.
             config.set("message.max.bytes", MESSAGE_BYTES_MAX);
         }
         if self.stream.is_exactly_once {
@@ -340,8 +340,8 @@ impl<'a> Setup<'a> {
         }
     }
 
-    /// Milliseconds that a topic keeps an answer, counted from the time of its message. `None` if that time
-    /// does not matter or is unknown.
+    /// Milliseconds that a topic keeps a prediction, counted from the time of its message. `None` if that
+    /// time does not matter or is unknown.
     pub(super) fn kept_ms(&self, brokers: &str, topic: &str) -> Option<i64> {
         if self.tokens.are_configured() {
             // The client that reads settings cannot be given a token.
@@ -363,7 +363,7 @@ impl<'a> Setup<'a> {
 }
 
 /// Whether the brokers' certificates are checked with those of the machine. The built-in OpenSSL looks for
-/// them in a place that no machine has, unless environment variables name another one.
+/// them in a directory that no machine has, unless environment variables name another one.
 fn trusts_the_machine(properties: &BTreeMap<String, String>, is_set: impl Fn(&str) -> bool) -> bool {
     let protocol = properties.get("security.protocol").map(|name| name.to_lowercase());
     protocol.is_some_and(|name| name.ends_with("ssl"))

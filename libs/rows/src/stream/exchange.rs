@@ -1,4 +1,4 @@
-//! Passes messages from the reader of a stream to the scorer, and the answers to the writer, in one
+//! Passes messages from the reader of a stream to the scorer, and the predictions to the writer, in one
 //! transaction. While more messages wait, a batch is scored while the last is committed and the next is read.
 
 use std::borrow::Cow;
@@ -22,19 +22,19 @@ use super::status::{Progress, StatusThread};
 use super::watchdog::ClientWatchdog;
 use super::{BeforeCommit, MessageScorer, Outgoing, Stream, StreamStatus, registry, topic};
 
-/// Most messages in a transaction. A transaction costs the same whatever its size.
+/// Maximum number of messages in a transaction. A transaction costs the same whatever its size.
 const MESSAGES_MAX: usize = 5_000;
-/// Target for the time to answer a batch. Batches grow if answers are faster, and shrink if they take more
-/// than twice as long: a client that is away from the broker for minutes loses its partitions.
+/// Target for the time to score a batch. Batches grow if they finish sooner, and shrink if they take more
+/// than twice as long: a client that does not poll the broker for minutes loses its partitions.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(1);
 const MESSAGES_AT_FIRST: usize = 64;
-/// Longest wait for the brokers to say whether they have a topic.
+/// Longest wait for the brokers to report whether they have a topic.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(2);
-/// Most messages remembered from failed attempts. Beyond this number all are forgotten, because other clients
-/// may own some of them by now.
+/// Maximum number of messages remembered from failed attempts. Beyond this number all are forgotten, because
+/// other clients may own some of them by now.
 const TRIED_MAX: usize = 20 * MESSAGES_MAX;
 
-/// Reasons why a batch was not answered.
+/// Reasons why a batch was not processed.
 pub(super) enum BatchError {
     /// The messages are read again at once: the ones at fault are known now.
     RetryNow,
@@ -55,19 +55,19 @@ pub(super) struct Exchange<'a> {
     writer: KafkaProducer,
     at_once: usize,
     tried: &'a mut SendAttempts,
-    /// The age of the oldest message since the status was last asked for.
+    /// The age of the oldest message since the status was last requested.
     oldest_ms: i64,
     /// Topics that the brokers were found to have, since the last failed write.
     existing_topics: Vec<&'a str>,
-    /// Scored, and to be written while the next batch is scored.
+    /// The batch that is scored, and will be written while the next one is scored.
     pending: Mutex<Option<(Vec<OwnedMessage>, Scored)>>,
-    /// Read, and not yet scored.
+    /// Messages that have been read but not yet scored.
     ahead: Vec<OwnedMessage>,
 }
 
 /// The results for a batch of messages.
 struct Scored {
-    /// `None` for a deletion, and if the broker already has the answer.
+    /// `None` for a deletion, and if the broker already has the prediction.
     answers: Vec<Option<Outgoing>>,
     dead: usize,
     before_commit: Vec<BeforeCommit>,
@@ -76,7 +76,7 @@ struct Scored {
 /// Reasons why a batch was not committed.
 enum CommitError {
     Kafka(KafkaError),
-    /// The answers could not be counted and logged.
+    /// The predictions could not be counted and logged.
     NotLogged(String),
 }
 
@@ -86,22 +86,22 @@ impl From<KafkaError> for CommitError {
     }
 }
 
-/// Messages whose answers were sent but not committed, by partition and offset.
+/// Messages whose predictions were sent but not committed, by partition and offset.
 pub(super) type SendAttempts = HashMap<(i32, i64), SendResult>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SendResult {
-    /// The broker refused the answer together with others. Another one may be at fault, because brokers
+    /// The broker refused the prediction together with others. Another one may be at fault, because brokers
     /// refuse whole batches for their size.
     WithOthers,
-    /// The broker refused the answer when it was sent alone.
+    /// The broker refused the prediction when it was sent alone.
     Alone,
-    /// The broker has the answer. Without a transaction, sending it again would duplicate it.
+    /// The broker has the prediction. Without a transaction, sending it again would duplicate it.
     Taken,
 }
 
 impl<'a> Exchange<'a> {
-    /// Opens the clients. An error says what the stream is waiting for.
+    /// Opens the clients. An error describes what the stream is waiting for.
     pub(super) fn open(
         stream: &'a Stream,
         setup: &'a Setup<'a>,
@@ -134,7 +134,7 @@ impl<'a> Exchange<'a> {
         })
     }
 
-    /// Answers the messages that are available now. Returns after a moment if there are none.
+    /// Scores the messages that are available now. Returns after a moment if there are none.
     pub(super) fn next(
         &mut self,
         scorer: &mut dyn MessageScorer,
@@ -154,7 +154,8 @@ impl<'a> Exchange<'a> {
                 let (committed, scored) = std::thread::scope(|scope| {
                     let committing = scope.spawn(move || {
                         exchange.commit(written, results)?;
-                        // Only now: a rebalance must not happen during a transaction.
+                        // Reading must wait until now, because a rebalance must not happen during a
+                        // transaction.
                         Ok(if is_full { exchange.read(Vec::new(), true) } else { Gathered::default() })
                     });
                     let scored = exchange.score(scorer, &messages);
@@ -246,8 +247,8 @@ impl<'a> Exchange<'a> {
         Ok((Scored { answers, dead, before_commit }, begun.elapsed()))
     }
 
-    /// Writes the answers, has them logged, and commits the offsets. So a committed answer is always in the log, and a
-    /// failure of the very last step logs its batch twice.
+    /// Writes the predictions, has them logged, and commits the offsets. So a committed prediction is always
+    /// in the log, and a failure of the very last step logs its batch twice.
     fn commit(&self, messages: &[OwnedMessage], scored: Scored) -> Result<(), CommitError> {
         let Scored { answers, before_commit, .. } = scored;
         let log = || before_commit.into_iter().try_for_each(|log| log()).map_err(CommitError::NotLogged);
@@ -300,7 +301,7 @@ impl<'a> Exchange<'a> {
         self.watchdog.watch(|| Gathered::read(&self.reader, ahead, self.at_once, has_work))
     }
 
-    /// Writes the answers. A message without an answer is a deletion.
+    /// Writes the predictions. A message without a prediction is a deletion.
     fn write(&self, messages: &[OwnedMessage], answers: Vec<Option<Outgoing>>) -> Result<(), KafkaError> {
         // Reports of the previous batch are discarded.
         self.writer.context().take();
@@ -347,7 +348,7 @@ impl<'a> Exchange<'a> {
         };
         let has_unsent = !is_exactly_once && self.writer.flush(Duration::ZERO).is_err();
         if has_unsent {
-            // Answers that are still in the queue would be duplicated by the next attempt.
+            // Predictions that are still in the queue would be duplicated by the next attempt.
             self.watchdog.watch(|| self.writer.purge(PurgeConfig::default().queue().inflight()));
             let _ = self.flush();
         }
@@ -361,7 +362,7 @@ impl<'a> Exchange<'a> {
         for (place, said) in self.writer.context().take() {
             let Some(message) = messages.get(place) else { continue };
             let sent = match said {
-                // An answer that is not in the log is made again.
+                // A prediction that is not in the log is computed again.
                 Ok(()) if !is_exactly_once && matches!(error, CommitError::Kafka(_)) => SendResult::Taken,
                 Err(error) if error.rdkafka_error_code().is_some_and(is_its_own_fault) => {
                     if self.sent(message).is_some() { SendResult::Alone } else { SendResult::WithOthers }
@@ -374,7 +375,7 @@ impl<'a> Exchange<'a> {
         let is_fatal =
             matches!(error, CommitError::Kafka(KafkaError::Transaction(error)) if error.is_fatal());
         let is_undone = if is_exactly_once {
-            // The queue is flushed first: an abort while answers are being sent would make the writer
+            // The queue is flushed first: an abort while predictions are being sent would make the writer
             // unusable.
 
             !is_fatal
@@ -417,7 +418,8 @@ impl<'a> Exchange<'a> {
         Ok(())
     }
 
-    /// Returns an error if the brokers say that the topic does not exist, and false if they do not say.
+    /// Returns an error if the brokers report that the topic does not exist, and false if they give no clear
+    /// response.
     fn has_topic(&self, topic: &str) -> Result<bool, String> {
         let client = self.writer.client();
         let Ok(found) = self.watchdog.watch(|| client.fetch_metadata(Some(topic), LOOK_TIMEOUT)) else {
@@ -435,7 +437,7 @@ impl<'a> Exchange<'a> {
         self.tried.get(&(message.partition(), message.offset())).copied()
     }
 
-    /// Has the messages read again, and those that were read after them.
+    /// Rewinds the reader, so that these messages and all later ones are read again.
     fn go_back(&mut self, messages: &[OwnedMessage], reason: String) -> BatchError {
         let ahead = std::mem::take(&mut self.ahead);
         let mut first = HashMap::new();
@@ -452,7 +454,7 @@ impl<'a> Exchange<'a> {
         }
     }
 
-    /// Has the lag measured. `reason` is the problem that holds the stream up.
+    /// Requests a measurement of the lag. `reason` is the problem that holds the stream up.
     pub(super) fn ask_for_status(&mut self, thread: &StatusThread, reason: &str) {
         let Ok(positions) = self.reader.position() else { return };
         let scored = self.pending.get_mut().as_ref().map_or(0, |(messages, _)| messages.len());

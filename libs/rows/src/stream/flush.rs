@@ -1,4 +1,4 @@
-//! Sends the writer's queued answers at once, and waits until the brokers have accepted or refused them.
+//! Sends the writer's queued predictions at once, and waits until the brokers have accepted or refused them.
 
 // The binding's flush waits out `linger.ms`, and checks for the result only ten times a second.
 #![allow(unsafe_code)]
@@ -20,7 +20,7 @@ pub(super) fn flush<C: ProducerContext>(writer: &BaseProducer<C>) -> Result<(), 
         if begun.elapsed() >= BROKER_TIMEOUT {
             return Err(KafkaError::Flush(RDKafkaErrorCode::OperationTimedOut));
         }
-        // librdkafka ignores `linger.ms` only while this call lasts.
+        // librdkafka ignores `linger.ms` only during this call.
         // SAFETY: The client is alive while it is borrowed, and any thread may flush it.
         unsafe { rd_kafka_flush(writer.client().native_ptr(), CHECK_EVERY_MS) };
     }

@@ -36,7 +36,7 @@ impl Gathered {
         let mut batch = Self { messages, ..Self::default() };
         let rebalances = &reader.context().rebalances;
         while batch.messages.len() < at_most && bytes < BYTES_MAX && batch.error.is_none() {
-            // A message that has arrived needs no look at the clock.
+            // A message that has arrived needs no clock read.
             let timeout = || first_came.map_or(IDLE, |first| GATHER.saturating_sub(first.elapsed()));
             let wait = || if rebalances.has_offer() { None } else { reader.poll(timeout()) };
             let polled = reader.poll(Duration::ZERO).or_else(wait);

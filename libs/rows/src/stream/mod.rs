@@ -1,5 +1,6 @@
-//! Answers the messages of a Kafka topic in another topic. Readers with `read_committed` see one answer to
-//! each message, because answers and offsets are committed in one transaction.
+//! Scores the messages of a Kafka topic, and writes the predictions to another topic. Readers with
+//! `read_committed` see one prediction for each message, because predictions and offsets are committed in one
+//! transaction.
 
 mod clients;
 mod exchange;
@@ -82,7 +83,7 @@ pub struct Stream {
     pub group: String,
     /// Name of the writer, unique among all running writers.
     pub writer: String,
-    /// Whether answers are written in transactions. Without them the stream is faster, but may answer a
+    /// Whether predictions are written in transactions. Without them the stream is faster, but may score a
     /// message twice after a failure.
     pub is_exactly_once: bool,
     /// Position where a group begins that has not read anything yet.
@@ -95,9 +96,9 @@ pub struct Stream {
     pub speedup: NonZeroU32,
 }
 
-/// A message to answer.
+/// A message to score.
 pub struct Incoming<'a> {
-    /// Key of the message, which decides which version answers.
+    /// Key of the message, which decides which version scores it.
     pub key: Option<&'a [u8]>,
     /// Input for the model.
     pub value: &'a [u8],
@@ -126,24 +127,24 @@ pub enum Outgoing {
     Outputs(RowOutputs),
     /// The row was deleted, so the message is passed on without a value.
     Deletion,
-    /// The message cannot be answered, for this reason. Another attempt would not help.
+    /// The message cannot be scored, for this reason. Another attempt would not help.
     Refused(String),
-    /// The brokers refuse the answer. Its dead letter holds only the key, the partition and offset, and the
-    /// reason.
+    /// The brokers refuse the prediction. Its dead letter holds only the key, the partition and offset, and
+    /// the reason.
     TooLarge,
 }
 
-/// An error says why the answers must not be committed.
+/// An error explains why the predictions must not be committed.
 pub type BeforeCommit = Box<dyn FnOnce() -> Result<(), String> + Send>;
 
 /// Scores messages in their order. After an error, the same messages are tried again later. Messages without
-/// a value are deletions, which are passed on without being answered.
+/// a value are deletions, which are passed on without being scored.
 pub trait MessageScorer {
     /// Returns one result for each message. Blocks the thread.
     fn score(&mut self, messages: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String>;
 
-    /// Returns the work of counting and logging the answers of the last call, which is due when nothing but their
-    /// commit remains. Further messages may be scored before that.
+    /// Returns the work of counting and logging the predictions of the last call, which is due when nothing
+    /// but their commit remains. Further messages may be scored before that.
     fn before_commit(&mut self) -> BeforeCommit {
         Box::new(|| Ok(()))
     }
@@ -161,17 +162,17 @@ pub trait MessageScorer {
 
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct StreamStatus {
-    /// Number of messages whose answers are committed.
+    /// Number of messages whose predictions are committed.
     pub messages: u64,
     /// Number of dead letters among them.
     pub dead: u64,
     /// Number of messages still to be read, in the partitions that this process reads.
     pub lag: u64,
-    /// Milliseconds from the time of the oldest message in the last batch to its committed answer.
+    /// Milliseconds from the time of the oldest message in the last batch to its committed prediction.
     pub latency_ms: u64,
     /// Partitions that this process reads.
     pub partitions: Vec<i32>,
-    /// The problem that holds the stream up or affects its answers; empty if there is none.
+    /// The problem that holds the stream up or affects its predictions; empty if there is none.
     pub why: String,
     /// Whether the stream continues in spite of that problem.
     pub is_warning: bool,
@@ -180,8 +181,8 @@ pub struct StreamStatus {
 }
 
 /// Runs a stream without end. Blocks the thread. Fails only if the stream is configured wrongly. `parts` is
-/// `None` if the messages are no rows, so that no schema applies to them. `hangs` must end the process; it is
-/// called if Kafka's client does not return.
+/// `None` if the messages are not rows, so that no schema applies to them. `hangs` must end the process; it
+/// is called if Kafka's client does not return.
 pub fn run(
     stream: &Stream,
     parts: Option<&RowParts>,

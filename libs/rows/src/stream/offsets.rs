@@ -1,7 +1,7 @@
 //! Reads the committed offsets of a group, commits the start position, and assigns partitions with their offsets.
 //!
-//! librdkafka would read the offsets of an assignment itself. But if a transaction blocks them and the assignment
-//! changes meanwhile, it takes them for missing, and starts at the oldest message.
+//! librdkafka would read the offsets of an assignment itself. But if a transaction blocks them and the
+//! assignment changes meanwhile, it treats them as missing, and starts at the oldest message.
 
 use std::time::{Duration, Instant};
 
@@ -30,7 +30,8 @@ fn committed(
     Ok(committed)
 }
 
-/// Returns the partitions with the offsets at which they continue. An error says why the stream has to wait.
+/// Returns the partitions with the offsets at which they continue. An error explains why the stream has to
+/// wait.
 pub(super) fn positions(
     reader: &KafkaConsumer,
     partitions: TopicPartitionList,
@@ -54,8 +55,8 @@ pub(super) fn positions(
     Ok(positions)
 }
 
-/// Whether the group has no offset in the topic. False if the offsets cannot be read now: the brokers have just
-/// answered, so another member is committing some.
+/// Whether the group has no offset in the topic. False if the offsets cannot be read now: the brokers have
+/// just responded, so another member is committing some.
 pub(super) fn has_none(reader: &KafkaConsumer, topic: &str) -> bool {
     // A name such as `^payments-.*` is a pattern.
     let partitions =

@@ -1,4 +1,4 @@
-//! Finds the message that makes a scorer panic, so that it costs only itself.
+//! Finds the message that makes a scorer panic, so that only that message is rejected.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -8,8 +8,8 @@ use rdkafka::message::{Message, OwnedMessage};
 use super::records::place_of;
 use super::{BeforeCommit, Incoming, MessageScorer, Outgoing};
 
-/// Answers the messages. A message that makes the scorer panic is refused by itself. Each call of the scorer that
-/// has given answers adds to `before_commit`.
+/// Scores the messages. A message that makes the scorer panic is refused by itself. Each call of the scorer
+/// that has given predictions adds to `before_commit`.
 pub(super) fn answer(
     scorer: &mut dyn MessageScorer,
     messages: &[&OwnedMessage],

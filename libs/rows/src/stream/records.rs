@@ -1,4 +1,4 @@
-//! Builds the record that answers a message, and hands it to the writer.
+//! Builds the output record for a message, and hands it to the writer.
 
 use std::time::{Duration, Instant};
 
@@ -70,8 +70,8 @@ pub(super) fn is_its_own_fault(code: RDKafkaErrorCode) -> bool {
     )
 }
 
-/// Sends a record with the key, headers and time of the message that it answers. `is_bare` leaves out
-/// everything that a broker may refuse.
+/// Sends a record with the key, headers and time of its input message. `is_bare` leaves out everything that a
+/// broker may refuse.
 pub(super) fn send(
     writer: &KafkaProducer,
     message: &OwnedMessage,

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 use super::retention::WARN_FOR;
 
-/// Most partitions that a warning lists.
+/// Maximum number of partitions that a warning lists.
 const LISTED_MAX: usize = 8;
 
 #[derive(Default)]
@@ -22,7 +22,7 @@ pub(super) struct OffsetResets {
 struct Reset {
     at: Instant,
     offset: i64,
-    /// `None` until the brokers have said where the partition begins.
+    /// `None` until the brokers have reported where the partition begins.
     cause: Option<Cause>,
 }
 
@@ -48,7 +48,7 @@ impl OffsetResets {
         *self.gone.lock() = Some((Instant::now(), group.to_owned()));
     }
 
-    /// Finds the causes of new resets. `oldest` asks the brokers for the oldest offset of a partition.
+    /// Finds the causes of new resets. `oldest` queries the brokers for the oldest offset of a partition.
     pub(super) fn find_causes(&self, oldest: impl Fn(&str, i32) -> Option<i64>) {
         let resets = self.out_of_range.lock().clone();
         for (partition, _) in resets.iter().filter(|(_, reset)| reset.cause.is_none()) {

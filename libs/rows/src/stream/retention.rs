@@ -1,10 +1,11 @@
-//! Warns if the output topic deletes answers to old messages at once, since an answer has the time of its message.
+//! Warns if the output topic deletes predictions for old messages at once, since a prediction has the time of
+//! its message.
 
 use std::time::{Duration, Instant};
 
 /// Time after which the settings of a topic are read again.
 const ASK_AGAIN: Duration = Duration::from_mins(10);
-/// Time that a warning lasts after its last cause.
+/// Time that a warning stays active after its last cause.
 pub(super) const WARN_FOR: Duration = Duration::from_hours(1);
 /// Younger messages are not checked, because no topic deletes them.
 const YOUNG_MS: i64 = 60_000;
@@ -12,15 +13,15 @@ const YOUNG_MS: i64 = 60_000;
 /// Retention of the topic that is written, and the last warning.
 #[derive(Default)]
 pub(super) struct Retention {
-    /// Time of the last request, and how many milliseconds the topic keeps answers. `None` if their age does
-    /// not matter.
+    /// Time of the last request, and how many milliseconds the topic keeps predictions. `None` if their age
+    /// does not matter.
     asked: Option<(Instant, Option<i64>)>,
     warned: Option<(Instant, String)>,
 }
 
 impl Retention {
     /// Checks the age of the oldest message in a batch. `ask` finds out how many milliseconds the topic keeps
-    /// answers.
+    /// predictions.
     pub(super) fn consider(&mut self, topic: &str, age_ms: i64, ask: impl FnOnce() -> Option<i64>) {
         if age_ms < YOUNG_MS {
             return;
@@ -38,7 +39,7 @@ impl Retention {
         }
     }
 
-    /// `None` if no answer is deleted early.
+    /// `None` if no prediction is deleted early.
     pub(super) fn warning(&self) -> Option<String> {
         self.warned.clone().filter(|(at, _)| at.elapsed() < WARN_FOR).map(|(_, said)| said)
     }
@@ -67,7 +68,7 @@ pub(super) fn kept_ms<'a>(setting: impl Fn(&str) -> Option<&'a str>) -> Option<i
     let is_deleted = setting("cleanup.policy")?.contains("delete");
     let has_time_of_writer = setting("message.timestamp.type") != Some("LogAppendTime");
     let kept_ms = setting("retention.ms")?.parse().ok()?;
-    // -1 keeps messages for ever.
+    // -1 keeps messages forever.
     (is_deleted && has_time_of_writer && kept_ms >= 0).then_some(kept_ms)
 }
 

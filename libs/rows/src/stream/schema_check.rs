@@ -7,9 +7,10 @@ use super::clients::Setup;
 use super::registry::{self, RegistrySettings, RowParts, SchemaCheck};
 use super::{RowOutputs, Stream, topic};
 
-/// Checks the `candidates` with the schemas of the newest messages in the input topic. `stable` is the version
-/// that the stream uses now. Only the names, types and shapes of the outputs matter. Blocks the thread, and leaves
-/// Kafka's client running, so the process should end afterwards. The error says why the registry gave no verdict.
+/// Checks the `candidates` with the schemas of the newest messages in the input topic. `stable` is the
+/// version that the stream uses now. Only the names, types and shapes of the outputs matter. Blocks the
+/// thread, and leaves Kafka's client running, so the process should end afterwards. The error explains why
+/// the registry gave no verdict.
 pub fn check_output_schemas(
     stream: &Stream,
     parts: &RowParts,

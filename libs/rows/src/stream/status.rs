@@ -1,5 +1,5 @@
-//! Asks the brokers for what only the status of a stream needs, on a thread of its own, so that scoring never waits
-//! for it.
+//! Queries the brokers for the data that only a stream's status needs. It has its own thread, so that scoring
+//! never waits for it.
 
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::Scope;
@@ -14,11 +14,11 @@ use super::retention::Retention;
 
 const LOOK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Where a reader stands.
+/// The position of a reader.
 pub(super) struct Progress {
     pub group: String,
     pub positions: TopicPartitionList,
-    /// Number of messages before these positions whose answers are not committed yet.
+    /// Number of messages before these positions whose predictions are not committed yet.
     pub pending: u64,
     /// The age of the oldest message since the last report.
     pub oldest_ms: i64,
@@ -27,12 +27,12 @@ pub(super) struct Progress {
 }
 
 pub(super) struct Measured {
-    /// `None` if the brokers have not answered.
+    /// `None` if the brokers have not responded.
     pub lag: Option<u64>,
     pub partitions: Vec<i32>,
-    /// The problem of [`Progress::why`], if nothing is left of it.
+    /// The problem of [`Progress::why`], if it is resolved.
     pub solved: Option<String>,
-    /// Set if the output topic deletes answers early.
+    /// Set if the output topic deletes predictions early.
     pub warning: Option<String>,
 }
 
@@ -42,7 +42,8 @@ pub(super) struct StatusThread {
 }
 
 impl StatusThread {
-    /// `from` and `to` are the brokers and the name of each topic. The thread ends with this value.
+    /// `from` and `to` are the brokers and the name of each topic. The thread ends when the returned value is
+    /// dropped.
     pub(super) fn start<'s>(
         scope: &'s Scope<'s, '_>,
         setup: &'s Setup<'_>,

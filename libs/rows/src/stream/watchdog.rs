@@ -34,8 +34,8 @@ impl ClientWatchdog {
         watchdog
     }
 
-    /// Watches `call` and returns its result. A call within another one has the whole time for itself, and so
-    /// has the rest of the outer call.
+    /// Watches `call` and returns its result. A call within another one has the entire time for itself, and
+    /// so has the rest of the outer call.
     pub(super) fn watch<T>(&self, call: impl FnOnce() -> T) -> T {
         let outer = self.set(Some(Instant::now()));
         let said = call();

@@ -1,5 +1,5 @@
-//! Beliefs about the mean reward of an arm. A belief is a distribution, with its density on a scale on which
-//! it is smooth, and the points at which that density changes.
+//! Posterior distributions (beliefs) of the mean reward of an arm. A belief is a distribution, with its
+//! density on a scale on which it is smooth, and the points at which that density changes.
 
 use super::error::{BanditError, finite, positive};
 use super::quadrature::{PanelValues, RULE};
@@ -10,7 +10,7 @@ const LN_NEGLIGIBLE: f64 = -46.0;
 /// Ends of the panels in spreads from the peak. Further ends are found by doubling the last one.
 const STEPS: [f64; 7] = [1.0, 2.0, 3.0, 4.0, 6.0, 8.0, 12.0];
 
-/// Number of doublings after which even a heavy tail is cut off.
+/// Number of doublings after which even a heavy tail is truncated.
 const DOUBLINGS_MAX: u32 = 24;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -150,7 +150,7 @@ impl Belief {
         points
     }
 
-    /// Integral of [`density`](Self::density) over the whole scale.
+    /// Integral of [`density`](Self::density) over the entire scale.
     pub(crate) fn whole(&self, points: &[f64]) -> f64 {
         let density = self.density();
         panels(points).map(|(low, high)| density.mass(low, high)).sum()

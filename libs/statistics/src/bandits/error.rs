@@ -1,4 +1,4 @@
-//! Errors of bandits. Each one names the wrong number and a valid value.
+//! Errors of bandits. Each one names the invalid number and a valid value.
 
 use thiserror::Error;
 
@@ -80,7 +80,7 @@ pub(crate) fn finite(what: &'static str, got: f64) -> Result<f64, BanditError> {
     Err(BanditError::OutOfRange { what, got, expected: "a finite number" })
 }
 
-/// Returns the number if it lies between 0 and 1, both included.
+/// Returns the number if it is between 0 and 1, both included.
 pub(crate) fn share(what: &'static str, got: f64) -> Result<f64, BanditError> {
     if (0.0..=1.0).contains(&got) {
         return Ok(got);

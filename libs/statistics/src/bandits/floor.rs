@@ -14,7 +14,7 @@ pub struct Bounds {
 }
 
 impl Bounds {
-    /// Floor and ceiling are shares of the whole in 0 to 1. The floor must not exceed the ceiling.
+    /// Floor and ceiling are shares from 0 to 1. The floor must not exceed the ceiling.
     pub fn new(floor: f64, ceiling: f64) -> Result<Self, BanditError> {
         share("the floor of an arm", floor)?;
         share("the ceiling of an arm", ceiling)?;

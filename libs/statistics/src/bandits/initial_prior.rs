@@ -16,7 +16,7 @@ impl InitialPrior {
     /// Settings for successes and failures. All rates are equally likely.
     pub const CONVERSIONS: Self = Self { model: RewardModel::Bernoulli, width: 1.0 };
 
-    /// Settings for numbers in a range. The belief is centred on its middle and covers the whole range.
+    /// Settings for numbers in a range. The belief is centred on its middle and covers the entire range.
     pub fn within(floor: f64, ceiling: f64) -> Self {
         let half = (ceiling - floor) / 2.0;
         Self { model: around(f64::midpoint(floor, ceiling), half * half), width: ceiling - floor }

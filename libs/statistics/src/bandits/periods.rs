@@ -9,7 +9,7 @@ use crate::distribution::normal_upper_quantile;
 use crate::sums::{ArmSums, Moments, Stratum, stratified_difference};
 
 const REWARDS_MIN: u64 = 5;
-/// It only has to stop the paradox. The stop rule demands the certainty.
+/// This check only has to prevent the paradox. The stop rule enforces the required confidence.
 const LEAD_PROBABILITY_MIN: f64 = 0.8;
 
 /// Gives each period a stratum. Batches from `since` on are merged until both arms have a few rewards, and the remainder is

@@ -104,12 +104,12 @@ impl Policy {
         Ok(Self { explore, model, discount, bounds })
     }
 
-    /// Computes the publication for the batch `now`.
+    /// Computes the allocation for the batch `now`.
     ///
     /// The arms are those of `rewards`. A new arm has no rewards and starts from the prior, and a removed one
-    /// is missing. `takes_part` says which arms may get traffic. The others are quarantined: they get 0, need
-    /// no floor, and keep their rewards. Returns an error if the bounds do not fit the number of arms taking
-    /// part.
+    /// is missing. `takes_part` specifies which arms may get traffic. The others are quarantined: they get 0,
+    /// need no floor, and keep their rewards. Returns an error if the bounds do not fit the number of arms
+    /// taking part.
     pub fn publish(
         &self,
         rewards: &BTreeMap<ArmId, ArmRewards>,
@@ -174,7 +174,8 @@ impl Policy {
     }
 
     /// Gives every arm its floor first and then divides the rest, so that rounding never takes an arm below
-    /// its floor. Parts that exceed the ceiling through rounding go to the first arms with room.
+    /// the ceilings floor. Parts that exceed the ceiling through rounding go to the first arms that are below
+    /// it.
     fn parts_per_million(&self, wanted: &[f64]) -> Result<Vec<u32>, BanditError> {
         let wrapped: Vec<Option<f64>> = wanted.iter().copied().map(Some).collect();
         let bounded = self.bounds.apply(&wrapped)?;

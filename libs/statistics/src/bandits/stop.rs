@@ -15,7 +15,7 @@ pub struct StopCriteria {
     samples_min: u64,
 }
 
-/// Result of the rule for a publication.
+/// Result of the rule for an allocation.
 #[derive(Debug, Clone, PartialEq)]
 pub enum StopVerdict {
     Winner(ArmEstimate),

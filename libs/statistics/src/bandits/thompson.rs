@@ -1,5 +1,5 @@
 //! Thompson sampling without random numbers. The probability that each arm is the best is computed by
-//! quadrature, so it can be published, and every node draws by a hash.
+//! quadrature, so it can be published, and every node assigns requests by a hash.
 //!
 //! `P(a best) = ∫ f_a ∏_{j≠a} F_j` (Thompson 1933). All densities are computed on a scale on which they are
 //! smooth, which is the log-odds for rates. The panels end where the density of any arm changes. The
@@ -82,7 +82,7 @@ fn second(own: f64, first: f64, arms: usize) -> f64 {
     if first < 1.0 { own / (1.0 - first) } else { 1.0 / (arms - 1) as f64 }
 }
 
-/// An arm with the part of its density that lies below the current panel.
+/// An arm with the part of its density that is below the current panel.
 struct Arm {
     density: Density,
     points: Vec<f64>,
@@ -136,7 +136,7 @@ fn add_panel(scale: DensityScale, low: f64, high: f64, arms: &mut [Arm], standin
     }
 }
 
-/// For each arm, the probability that all others lie below this node.
+/// For each arm, the probability that all others are below this node.
 fn products_of_others(distributions: &[PanelValues], node: usize, products: &mut [f64]) {
     let mut before = 1.0;
     for (product, distribution) in products.iter_mut().zip(distributions) {

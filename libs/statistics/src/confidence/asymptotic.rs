@@ -83,12 +83,12 @@ impl AsymptoticSequence {
 
 const GROWTH_MAX: f64 = 1000.0;
 
-/// An estimate at one look.
+/// An estimate at one evaluation.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Look {
     pub estimate: f64,
     pub variance: f64,
-    /// Need not be whole, and only tunes the width.
+    /// Need not be an integer, and only tunes the width.
     pub observations: f64,
     /// The most that one more independent value can move the estimate; 0 once the variance can be trusted. The half-width
     /// is at least z² times this, which is about Wilson's bound for no events.

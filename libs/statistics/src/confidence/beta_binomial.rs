@@ -31,8 +31,8 @@ impl BetaBinomialMixture {
         Ok(Self { g, h, r, log_normaliser })
     }
 
-    /// Logarithm of the mixture martingale at the deviation `s`, for the variance process `v`. `s` lies
-    /// between -v / h and v / g, since no sum can exceed that.
+    /// Logarithm of the mixture martingale at the deviation `s`, for the variance process `v`. `s` is between
+    /// -v / h and v / g, since no sum can exceed that.
     #[must_use]
     pub fn log_evidence(&self, s: f64, v: f64) -> f64 {
         let Self { g, h, r, log_normaliser } = *self;

@@ -1,4 +1,5 @@
-//! Intervals and p-values that are valid at every look, however often one looks and whenever one stops.
+//! Anytime-valid intervals and p-values: they hold at every evaluation, however often the data is checked and
+//! whenever the test stops.
 //!
 //! | known data | method |
 //! |---|---|
@@ -6,8 +7,8 @@
 //! | successes in any number of trials, or the mean of bounded values | [`BernoulliSequence`] |
 //! | a quantile, by ranks | [`quantile_ranks`] |
 //!
-//! The level holds for one sequence of looks with one method. If you change the method on the way, or take
-//! the better of two, give each method its [share](crate::Alpha::share) of the level.
+//! The level holds for one sequence of evaluations with one method. If you change the method on the way, or
+//! take the better of two, give each method its [share](crate::Alpha::share) of the level.
 
 mod asymptotic;
 mod bernoulli;
@@ -22,17 +23,18 @@ pub use quantile::{RankInterval, largest_value_bounds_from, quantile_ranks};
 
 use crate::quantity::Interval;
 
-/// Result of an always-valid test at one look.
+/// Result of an always-valid test at one evaluation.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct SequentialResult {
-    /// P-value of this look alone. The smallest p-value of all looks is valid too, see [`RunningPValue`].
+    /// P-value of this evaluation alone. The smallest p-value of all evaluations is valid too, see
+    /// [`RunningPValue`].
     pub p_value: f64,
     /// Confidence interval of the effect.
     pub interval: Interval,
 }
 
-/// Smallest p-value of all looks so far. It never rises, and is as valid as each of them. The caller keeps it
-/// between looks.
+/// Smallest p-value of all evaluations so far. It never rises, and is as valid as each of them. The caller
+/// keeps it between evaluations.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct RunningPValue(f64);
 
@@ -43,7 +45,7 @@ impl Default for RunningPValue {
 }
 
 impl RunningPValue {
-    /// Includes one more look. NaN changes nothing.
+    /// Includes one more evaluation. NaN changes nothing.
     #[must_use]
     pub fn after(self, p_value: f64) -> Self {
         Self(self.0.min(p_value))

@@ -1,5 +1,5 @@
-//! Computes the ranks that enclose a quantile at every look. It is used for latencies, which have no bound
-//! and no useful variance.
+//! Computes the ranks that enclose a quantile at every evaluation. It is used for latencies, which have no
+//! bound and no useful variance.
 //!
 //! The number of values at or below the p-quantile is a sum of coins with rate p. The beta-binomial boundary
 //! limits at all times how far that number deviates from n p (Howard & Ramdas, Bernoulli 2022,
@@ -19,7 +19,7 @@ pub struct RankInterval {
 }
 
 /// Ranks that enclose the `quantile` of `count` values. They are tightest at about `tuned_for` values.
-/// `quantile` must lie strictly between 0 and 1.
+/// `quantile` must be strictly between 0 and 1.
 pub fn quantile_ranks(
     count: u64,
     quantile: Probability,
@@ -41,9 +41,9 @@ pub fn quantile_ranks(
     Ok(RankInterval { lower: (lower >= 1).then_some(lower), upper: (upper <= count).then_some(upper) })
 }
 
-/// Number of values from which on the largest one is an upper bound of the `quantile` at every look. All n
-/// values are below the quantile with a chance of pⁿ, and the largest value never decreases. `None` for the
-/// quantile 1, which has no bound.
+/// Number of values from which on the largest one is an upper bound of the `quantile` at every evaluation.
+/// All n values are below the quantile with a chance of pⁿ, and the largest value never decreases. `None` for
+/// the quantile 1, which has no bound.
 #[must_use]
 pub fn largest_value_bounds_from(quantile: Probability, alpha: Alpha) -> Option<u64> {
     let p = quantile.get();

@@ -10,11 +10,11 @@ use crate::distribution::chi_squared_upper_tail;
 
 /// A longer vector is folded to this length, so that a summary stays small. Stored references depend on it.
 pub const ELEMENTS_MAX: usize = 512;
-/// The mean of fewer vectors would say too much about each.
+/// The mean of fewer vectors would reveal too much about each.
 pub const VECTORS_MIN: u64 = 50;
 /// Fewer current vectors do not show their own spread.
 const CURRENT_MIN: u64 = 10;
-/// The vectors from whose inner products the covariance is judged.
+/// The number of vectors whose inner products are used to estimate the covariance.
 const KEPT_MAX: usize = 256;
 /// The share of the significance level that this test has. Its p-value is an approximation, so some of the level stays unused.
 const LEVEL_SHARE: f64 = 0.3;
@@ -23,7 +23,7 @@ const LEVEL_SHARE: f64 = 0.3;
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct VectorSum {
     count: u64,
-    /// That of the first vector.
+    /// The length of the first vector.
     length: usize,
     has_other_lengths: bool,
     mean: Vec<f64>,
@@ -36,7 +36,7 @@ pub struct VectorSum {
 #[derive(Debug, Clone, PartialEq)]
 pub struct MeanVector {
     pub count: u64,
-    /// That of the vectors before they were folded.
+    /// The length of the vectors before they were folded.
     pub length: usize,
     pub mean: Vec<f32>,
     /// The traces of the covariance, of its square and of its cube.

@@ -1,6 +1,6 @@
 //! Measures by which factor the share of a predicted class, or a mean score, has changed beyond chance.
 //!
-//! Days are keyed by their age, so 0 stands for the last 24 hours.
+//! Days are keyed by their age, so 0 means the last 24 hours.
 
 use std::collections::{BTreeMap, BTreeSet};
 

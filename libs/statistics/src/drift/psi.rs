@@ -8,7 +8,7 @@ const BINS: f64 = 10.0;
 const SHARE_MIN: f64 = 1e-4;
 
 impl Summary {
-    /// Numbers are counted in the tenths of the reference, as closely as its bins allow. `None` where
+    /// Numbers are counted in the deciles of the reference, as closely as its bins allow. `None` where
     /// [`Self::drift`] has no result.
     pub fn psi(&self, current: &ColumnValues) -> Option<f64> {
         let counts: Vec<[f64; 2]> = match (self, current) {

@@ -4,7 +4,7 @@ use super::summary::{Bin, Summary, category_counts, total};
 use super::{ColumnValues, sorted};
 
 const BINS: usize = 24;
-/// Most categories that are shown by name.
+/// Maximum number of categories that are shown by name.
 const CATEGORIES_MAX: usize = 8;
 /// Share of the current numbers at each end that counts towards the outermost bin, however far away it is.
 const OUTLIERS: f64 = 0.005;
@@ -30,7 +30,7 @@ impl BinShares {
                 if sums.contains(&0) {
                     return None;
                 }
-                // If the reference has unnamed categories, a name that it lacks may be among them.
+                // If the reference has unnamed categories, a name that it does not have may be among them.
                 let new = current.keys().filter(|name| *other == 0 && !named.contains_key(*name));
                 let counts =
                     |name: &String| [named, &current].map(|counts| counts.get(name).copied().unwrap_or(0));
@@ -53,7 +53,7 @@ fn histogram(reference: &[Bin], sorted: &[f64]) -> Option<BinShares> {
     let outside = (sorted.len() as f64 * OUTLIERS) as usize;
     let low = reference.first()?.mean.min(*sorted.get(outside)?);
     let high = reference.last()?.mean.max(sorted[sorted.len() - 1 - outside]);
-    // Each bin gets the same number of whole numbers, or the histogram would look like a comb.
+    // Each bin gets the same number of integers, or the histogram would look like a comb.
     let (low, width, count) = if sorted.iter().all(|number| number.fract() == 0.0) {
         let span = high.ceil() - low.floor() + 1.0;
         let width = (span / BINS as f64).ceil();

@@ -15,11 +15,11 @@ use super::{
 };
 use crate::InferenceError;
 
-/// Every bin and every named category stands for at least this many rows.
+/// Every bin and every named category represents at least this many rows.
 pub const GROUP_ROWS_MIN: u64 = 5;
 /// Longer values are free text, and are not named.
 pub const CATEGORY_BYTES_MAX: usize = 100;
-/// A category takes less room than a bin, so a summary may have this many for each bin that it may have.
+/// A category takes less space than a bin, so a summary may have this many for each bin that it may have.
 const CATEGORIES_PER_BIN: usize = 4;
 /// If the unnamed categories hold at most this share of the rows, the choice of the named ones biases no test.
 const OTHER_SHARE_NEGLIGIBLE: f64 = 0.01;
@@ -196,7 +196,8 @@ fn in_bins(sorted: &[f64], bins: usize) -> Vec<Bin> {
     starts.windows(2).map(|ends| bin(&sorted[ends[0]..ends[1]], sorted.get(ends[1]).copied())).collect()
 }
 
-/// `next` is the first number of the next bin. The edge lies well between the bins, so it is no value of a row.
+/// `next` is the first number of the next bin. The edge is well between the bins, so it is not the value of
+/// any row.
 fn bin(numbers: &[f64], next: Option<f64>) -> Bin {
     let first = numbers[0];
     let last = numbers[numbers.len() - 1];
@@ -292,8 +293,9 @@ pub fn scrambled(row: u64) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-/// The counts of the reference and of the current values, with the unnamed categories as one. One that is far more
-/// frequent now than an unnamed one can have been stays apart, with the most rows that the reference can have of it.
+/// The counts of the reference and of the current values, with the unnamed categories as one. One that is far
+/// more frequent now than an unnamed one can have been stays separate, with the most rows that the reference
+/// can have of it.
 pub(super) fn with_other(
     named: &BTreeMap<String, u64>,
     mut other: u64,
@@ -319,7 +321,7 @@ pub(super) fn with_other(
     (reference, current)
 }
 
-/// If the summary may have run out of room, an unnamed category may be nearly as frequent as the named ones.
+/// If the summary may have run out of space, an unnamed category may be nearly as frequent as the named ones.
 fn unnamed_rows_max(named: &BTreeMap<String, u64>) -> u64 {
     let mut counts = Vec::from_iter(named.values().copied());
     counts.sort_unstable();
@@ -327,9 +329,9 @@ fn unnamed_rows_max(named: &BTreeMap<String, u64>) -> u64 {
     UNNAMED_ROWS_MAX + 2 * median
 }
 
-/// The chi-squared test needs large expected counts. Beside a large reference, a new category has a small one even
-/// if it fills half of the current rows. So each rare category, and their sum, is also tested with Hoeffding's bound
-/// (1963) on the hypergeometric tail.
+/// The chi-squared test needs large expected counts. Compared with a large reference, a new category has a
+/// small one even if it fills half of the current rows. So each rare category, and their sum, is also tested
+/// with Hoeffding's bound (1963) on the hypergeometric tail.
 fn categories_p_value(
     reference: &BTreeMap<String, u64>,
     current: &BTreeMap<String, u64>,

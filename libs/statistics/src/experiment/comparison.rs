@@ -1,8 +1,8 @@
 //! Compares one metric of an arm with that of the control.
 //!
-//! One asymptotic confidence sequence serves all sizes. Few events show too small a variance, so until there are enough,
-//! the interval of a bounded metric has a least width. Only events of independent units count for that: if units send
-//! many rewards, counts are divided by their [design effect](Repetition).
+//! One asymptotic confidence sequence serves all sizes. Few events show too small a variance, so until there
+//! are enough, the interval of a bounded metric has a minimum width. Only events of independent units count
+//! for that: if units send many rewards, counts are divided by their [design effect](Repetition).
 
 use crate::UNITS_MIN;
 use crate::confidence::{AsymptoticSequence, Look};
@@ -31,7 +31,7 @@ pub enum ValueKind {
         /// Whether conversions are wanted or not.
         direction: Direction,
     },
-    /// Values lie between two known bounds.
+    /// Values are between two known bounds.
     Bounded {
         /// Smallest possible value.
         lower: f64,
@@ -39,8 +39,8 @@ pub enum ValueKind {
         upper: f64,
         direction: Direction,
     },
-    /// Values have no bounds. They are judged from 100 observations of 50 units per arm on, and from more if
-    /// [values are skewed](observations_needed).
+    /// Values have no bounds. They are evaluated from 100 observations of 50 units per arm on, and from more
+    /// if [values are skewed](observations_needed).
     Unbounded {
         /// Whether larger or smaller values are better.
         direction: Direction,
@@ -48,7 +48,7 @@ pub enum ValueKind {
 }
 
 impl ValueKind {
-    /// Returns an error if there is no room between the bounds.
+    /// Returns an error unless the lower bound is below the upper one.
     pub fn check(&self) -> Result<(), InferenceError> {
         let Self::Bounded { lower, upper, .. } = *self else { return Ok(()) };
         finite("the lower bound of a metric", lower)?;
@@ -83,7 +83,7 @@ impl ValueKind {
 
     /// Whether the sums are large enough for the central limit theorem. `needed` is the number of
     /// observations that the skewness of the values requires. For conversions, the rarer outcome counts: ten
-    /// thousand trials without a success say little, and so do a hundred successes of one unit.
+    /// thousand trials without a success are weak evidence, and so are a hundred successes of one unit.
     fn is_large(&self, sums: &Moments, needed: u64, repetition: &Repetition) -> bool {
         let count = sums.count();
         if !matches!(self, Self::Conversion { .. }) {
@@ -102,7 +102,7 @@ pub struct ArmComparison {
     pub advantage: f64,
     /// Confidence interval of the advantage.
     pub interval: Interval,
-    /// P-value of this look for the hypothesis of no difference.
+    /// P-value of this evaluation for the hypothesis of no difference.
     pub p_value: f64,
     /// Approximate number of units, in the arm that has fewer.
     pub units: u64,
@@ -112,7 +112,7 @@ pub struct ArmComparison {
     pub growth_needed: Option<f64>,
 }
 
-/// Compares an arm with the control at one look.
+/// Compares an arm with the control at one evaluation.
 ///
 /// # Errors
 /// [`InferenceError::TooFew`] if no stratum has data of both arms, or if an arm has too few observations of

@@ -4,8 +4,8 @@
 //! The checks are made in this order. If units are missing or in the wrong arm
 //! ([`sample_ratio`](crate::sample_ratio)), nothing else counts. Next comes a winner: better on the primary
 //! metric after the correction over arms, with all guardrails passed. Then comes harm: a failed guardrail, or
-//! a worse primary metric. Otherwise the experiment continues. All of this is valid at every look, so the
-//! experiment may be watched continuously.
+//! a worse primary metric. Otherwise the experiment continues. All of this is valid at every evaluation, so
+//! the experiment may be watched continuously.
 
 mod comparison;
 
@@ -22,7 +22,7 @@ use crate::sample_ratio::{Leak, SequentialSampleRatio, StratumCounts, leaks};
 use crate::sums::ArmSums;
 use crate::verdict::{RequiredEvidence, TestResult, TestSettings, Verdict, non_inferior, superior};
 
-/// Question and error levels of an experiment.
+/// Metrics and error levels of an experiment.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Design {
     /// Metric that decides about the winner.
@@ -68,7 +68,7 @@ pub struct GuardrailSpec {
 }
 
 impl GuardrailSpec {
-    /// Judges whether the arm is within the margin of the control. A canary's gate on the difference of a
+    /// Evaluates whether the arm is within the margin of the control. A canary's gate on the difference of a
     /// metric uses this too. The margin must be 0 or more.
     pub fn judge(
         &self,
@@ -106,7 +106,7 @@ pub struct ArmData<'sums> {
     pub primary: &'sums ArmSums,
     /// Sums of each guardrail's metric, in the plan's order.
     pub guardrails: Vec<&'sums ArmSums>,
-    /// P-value that the previous look returned for this arm.
+    /// P-value that the previous evaluation returned for this arm.
     pub before: RunningPValue,
 }
 
@@ -117,9 +117,9 @@ pub struct ArmResult {
     pub arm: usize,
     /// Difference to the control, or the reason why there is none yet.
     pub comparison: Result<ArmComparison, InferenceError>,
-    /// Smallest p-value of all looks, before the correction. The next look needs it.
+    /// Smallest p-value of all evaluations, before the correction. The next evaluation needs it.
     pub p_value: RunningPValue,
-    /// Smallest p-value of all looks, after the correction.
+    /// Smallest p-value of all evaluations, after the correction.
     pub p_adjusted: f64,
     /// Whether the arm is better than the control. `Fail` means that it is worse.
     pub better: TestResult,
@@ -184,17 +184,16 @@ pub struct ExperimentResult {
     pub recommendation: Recommendation,
     /// Results of all arms except the control.
     pub arms: Vec<ArmResult>,
-    /// Smallest p-value of the sample ratio of all looks. The next look needs it.
+    /// Smallest p-value of the sample ratio of all evaluations. The next evaluation needs it.
     pub sample_ratio: RunningPValue,
 }
 
 /// Evaluates an experiment. `arms[0]` is the control. `exposures` holds the number of distinct units per
-/// stratum and arm. `ratio_before` is the `sample_ratio` of the previous look.
+/// stratum and arm. `ratio_before` is the `sample_ratio` of the previous evaluation.
 ///
 /// # Errors
 /// Returns an error if lists that belong together differ in length, if a margin is negative or NaN, or if a
-/// bounded metric has no room between its bounds. Too few samples are not an error; the arm's verdict reports
-/// them.
+/// bounded metric has an empty range. Too few samples are not an error; the arm's verdict reports them.
 pub fn decide(
     plan: &Design,
     arms: &[ArmData<'_>],

@@ -220,7 +220,7 @@ fn bounded_means_are_judged_in_their_own_unit() {
 
 #[test]
 fn what_one_arm_saw_alone_makes_no_comparison_large() {
-    // The control has ten thousand observations from before the arm began, and only thirty in the same
+    // The control has ten thousand observations from before the arm started, and only thirty in the same
     // stratum.
     let control = rates(&[(1, 5000, 10_000), (2, 3, 30)]);
     let arm = rates(&[(2, 500, 1000)]);

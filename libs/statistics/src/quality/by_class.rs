@@ -42,7 +42,7 @@ impl ClassSample {
         self.label_counts().into_iter().enumerate().map(measure).collect()
     }
 
-    /// The binary sample whose positive class is `class`. That of a binary classifier has no scores.
+    /// The binary sample whose positive class is `class`. For a binary classifier, it has no scores.
     fn against_rest(&self, class: usize) -> Self {
         let is_class = |all: &Vec<u16>| all.iter().map(|one| u16::from(usize::from(*one) == class)).collect();
         let column = |all: &Vec<f64>| {

@@ -9,7 +9,7 @@ pub fn as_flag(label: &str) -> Option<bool> {
     }
 }
 
-/// Whether it is neither a number nor a flag such as `yes`, which would show the positive class.
+/// Whether the class name is neither a number nor a flag such as `yes`, which would show the positive class.
 #[must_use]
 pub fn is_word(class: &str) -> bool {
     as_flag(class).is_none() && class.parse::<f64>().is_err()

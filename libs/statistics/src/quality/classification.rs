@@ -34,9 +34,10 @@ pub(super) type SharedRanking = OnceCell<Ranking>;
 /// The classes over which precision, recall and F1 are averaged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum MeanOver {
-    /// Those whose denominator is not 0.
+    /// The classes whose denominator is not 0.
     Defined,
-    /// Those with a label, so that two versions have the same. A class that is never predicted has a precision of 0.
+    /// The classes with a label, so that two versions have the same. A class that is never predicted has a
+    /// precision of 0.
     Labelled,
 }
 
@@ -45,7 +46,7 @@ pub(super) enum MeanOver {
 #[serde(rename_all = "camelCase")]
 pub struct LostClasses {
     pub names: Vec<String>,
-    /// There are such classes, and the candidate gives the same answer for all rows.
+    /// There are such classes, and the candidate gives the same prediction for all rows.
     pub is_one_left: bool,
 }
 

@@ -3,9 +3,10 @@
 
 use super::ClassCoverage;
 
-/// A difference must exceed this many standard errors. A gate looks once, but at every version and class.
+/// A difference must exceed this many standard errors. A gate evaluates once, but tests every version and
+/// class.
 const ERRORS_MIN: f64 = 4.5;
-/// A smaller class says too little.
+/// A smaller class gives too little evidence.
 const CLASS_ROWS_MIN: u64 = 100;
 /// Coverage differs clearly between classes by this difference, or by this ratio.
 const DIFFERENCE_MIN: f64 = 0.1;
@@ -17,7 +18,7 @@ const SHIFT_MIN: f64 = 0.1;
 pub struct ScoreSums {
     rows: f64,
     mean: f64,
-    /// Of the distances from the mean.
+    /// The sum of squared distances from the mean.
     squares: f64,
 }
 
@@ -38,7 +39,7 @@ impl ScoreSums {
     }
 }
 
-/// The answers of one version, with and without a label.
+/// The predictions of one version, with and without a label.
 #[derive(Debug, Clone, Default)]
 pub struct Coverage {
     pub classes: Vec<ClassCoverage>,

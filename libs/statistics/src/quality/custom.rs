@@ -18,7 +18,7 @@ pub struct CustomQuery {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct CustomMetric {
-    /// Among the query's custom metrics.
+    /// Index among the query's custom metrics.
     pub index: u8,
     pub is_better_if_larger: bool,
     pub reads_prediction: bool,
@@ -46,7 +46,7 @@ impl TryFrom<String> for CustomMetric {
     }
 }
 
-/// What one row adds to the two sums. NaN makes the metric unknown for every group with this row.
+/// One row's contribution to the two sums. NaN makes the metric unknown for every group with this row.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct RatioTerm {
     /// `None` for NULL.

@@ -24,11 +24,11 @@ pub struct Estimate {
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 enum Spread {
-    /// Wilson's interval for a share of so many trials (Wilson, JASA 1927).
+    /// Wilson's interval for a share of this many trials (Wilson, JASA 1927).
     Share(f64),
-    /// F1 is 2J / (1 + J), where J = TP / (TP + FP + FN) is a share of so many trials.
+    /// F1 is 2J / (1 + J), where J = TP / (TP + FP + FN) is a share of this many trials.
     F1(f64),
-    /// The value plus or minus z standard errors, cut off at the ends of the metric's range.
+    /// The value plus or minus z standard errors, clamped to the metric's range.
     Normal { error: f64, least: f64, most: f64 },
     /// The roots of the normal interval of the squared value, which has this standard error.
     Root(f64),
@@ -36,7 +36,8 @@ enum Spread {
     Logarithm(f64),
     /// The normal interval of the value's logit, which has this standard error.
     Logit(f64),
-    /// The normal interval, widened by 0.75 z² `scale`. A sample that lacks the rare large amounts looks too certain.
+    /// The normal interval, widened by 0.75 z² `scale`. A sample without the rare large amounts looks too
+    /// certain.
     Skewed { error: f64, scale: f64 },
 }
 
@@ -48,7 +49,7 @@ impl Estimate {
         (trials > 0).then(|| Self { value: successes as f64 / trials as f64, spread })
     }
 
-    /// A normally distributed estimate of a metric that lies between `least` and `most`.
+    /// A normally distributed estimate of a metric that is between `least` and `most`.
     #[must_use]
     pub fn normal(value: f64, standard_error: f64, least: f64, most: f64) -> Self {
         let least = least.max(f64::MIN);
@@ -75,9 +76,9 @@ impl Estimate {
         Self { value, spread: Spread::Logarithm(if value > 0.0 { standard_error / value } else { 0.0 }) }
     }
 
-    /// An AUC or average precision whose rarest class has this many `units`. A few units often lack the rare ones that rank badly, and then
-    /// show too small a variance, so a term is added that soon vanishes with more. At 0 and 1 the standard error says
-    /// nothing, and the value counts as a share of the units.
+    /// An AUC or average precision whose rarest class has this many `units`. A few units often miss the rare
+    /// ones that rank badly, and then show too small a variance, so a term is added that soon vanishes with
+    /// more. At 0 and 1 the standard error is uninformative, and the value counts as a share of the units.
     pub(super) fn logit(value: f64, standard_error: f64, units: usize) -> Self {
         let slope = value * (1.0 - value);
         let units = units as f64;
@@ -85,8 +86,8 @@ impl Estimate {
         Self { value, spread: if slope > 0.0 { Spread::Logit(error / slope) } else { Spread::Share(units) } }
     }
 
-    /// A mean over classes with these numbers of `units`. A class without mistakes shows no variance, so each adds that of
-    /// one mistake, which soon vanishes beside the rest.
+    /// A mean over classes with these numbers of `units`. A class without mistakes shows no variance, so each
+    /// adds that of one mistake, which soon becomes negligible.
     pub(super) fn mean_of_shares(value: f64, standard_error: f64, units: &[usize]) -> Self {
         let labelled = units.iter().filter(|units| **units > 0);
         let mistakes: f64 = labelled.clone().map(|units| (*units.max(&UNITS_MIN) as f64).powi(-2)).sum();
@@ -113,14 +114,15 @@ impl Estimate {
         Interval::new(lower, upper).unwrap_or(Interval::UNKNOWN)
     }
 
-    /// The smallest alpha at which the whole interval is below `limit`; 1 if the value is not below it. It is a
-    /// p-value, so [`crate::correction::CorrectionMethod::adjust`] can correct it for the number of segments.
+    /// The smallest alpha at which the entire interval is below `limit`; 1 if the value is not below it. It
+    /// is a p-value, so [`crate::correction::CorrectionMethod::adjust`] can correct it for the number of
+    /// segments.
     #[must_use]
     pub fn p_value_below(&self, limit: f64) -> f64 {
         smallest_alpha(|z| self.end(z).max(self.value) < limit)
     }
 
-    /// The smallest alpha at which the whole interval is above `limit`; 1 if the value is not above it.
+    /// The smallest alpha at which the entire interval is above `limit`; 1 if the value is not above it.
     #[must_use]
     pub fn p_value_above(&self, limit: f64) -> f64 {
         smallest_alpha(|z| self.end(-z).min(self.value) > limit)
@@ -149,7 +151,7 @@ fn wilson(share: f64, trials: f64, z: f64) -> f64 {
     ((share + pull / 2.0 + z * root) / (1.0 + pull)).clamp(0.0, 1.0)
 }
 
-/// `is_beyond` says whether the interval of so many standard errors is beyond the limit.
+/// `is_beyond` returns whether the interval of this many standard errors is beyond the limit.
 fn smallest_alpha(is_beyond: impl Fn(f64) -> bool) -> f64 {
     let mut beyond = 0.0;
     let mut within = Z_MAX;

@@ -3,11 +3,11 @@
 use super::{ClassSample, Estimate, LabelledSample};
 use crate::Alpha;
 
-/// The live requests that a rollout has drawn for one version.
+/// The live requests that a rollout has assigned to one version.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct DrawnRequests {
     pub all: u64,
-    /// The version has not answered them, whoever did.
+    /// Requests that this version failed to serve, even if another version served them.
     pub failed: u64,
 }
 

@@ -6,7 +6,7 @@ use super::{Estimate, Measured, Metric, MetricValues, Task, Units};
 use crate::InferenceError;
 use crate::sums::{ArmSums, Effect, Fixed, Stratum, stratified_difference};
 
-/// The shares of labelled requests differ if they are so many standard errors apart.
+/// The shares of labelled requests differ if they are this many standard errors apart.
 const COVERAGE_ERRORS_MIN: f64 = 3.0;
 const ALL_GAINS: &str = "every returned item has a gain, so it cannot tell rankers apart; use `ndcg`";
 
@@ -25,9 +25,9 @@ pub struct ListScores {
 pub struct DrawnList {
     /// `None` if its labels are missing or cannot be used.
     pub scores: Option<ListScores>,
-    /// The version has not answered it, so it has no gain, whoever did.
+    /// The version failed to serve the request, so it has no gain even if another version served it.
     pub has_failed: bool,
-    /// Requests of one epoch were drawn with the same weights.
+    /// Requests of one epoch were assigned with the same weights.
     pub epoch: u64,
     /// A hash of the request's unit.
     pub unit: u64,
@@ -43,7 +43,7 @@ pub struct ListComparison {
     pub units: [u64; 2],
     /// The number by which the discounted gains of both are divided.
     pub scale: f64,
-    /// The share of answered requests that have labels, if it differs between the versions.
+    /// The share of served requests that have labels, if it differs between the versions.
     pub uneven_coverage: Option<[f64; 2]>,
 }
 
@@ -90,8 +90,8 @@ pub fn metrics(lists: &[ListScores], units: &Units) -> MetricValues {
     })
 }
 
-/// Compares within the epochs in which both versions were drawn. A version must not choose its own denominator, so both
-/// get the one with which the baseline keeps its NDCG.
+/// Compares within the epochs in which both versions were assigned traffic. A version must not choose its own
+/// denominator, so both get the one with which the baseline keeps its NDCG.
 #[must_use]
 pub fn compare(sides: [&[DrawnList]; 2]) -> ListComparison {
     let mut measured = sides.map(|lists| {
@@ -166,8 +166,8 @@ mod tests {
     use super::*;
     use crate::Alpha;
 
-    /// Users look at an item less often the lower it stands, and differ in how readily they click. With the chance `skill`,
-    /// a ranker puts the one item that they want first.
+    /// Users look at an item less often the lower it is ranked, and differ in how readily they click. With
+    /// the chance `skill`, a ranker puts the one item that they want first.
     fn requests(random: &mut StdRng, skill: f64) -> Vec<DrawnList> {
         let mut lists = Vec::new();
         for _ in 0..300 {

@@ -149,13 +149,13 @@ impl Metric {
         self.facts().2
     }
 
-    /// Whether it is a share of rows or pairs, such as accuracy.
+    /// Whether the metric is a share of rows or pairs, such as accuracy.
     #[must_use]
     pub const fn is_share(self) -> bool {
         self.facts().3
     }
 
-    /// Whether it is computed from the predicted classes, and not from scores.
+    /// Whether the metric is computed from the predicted classes, and not from scores.
     #[must_use]
     pub const fn is_of_classes(self) -> bool {
         matches!(
@@ -184,7 +184,7 @@ impl Metric {
     }
 }
 
-/// The values of a metric that a good model has.
+/// The direction or value in which a metric is best.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Ideal {
     Larger,

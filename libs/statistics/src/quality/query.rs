@@ -22,7 +22,7 @@ pub struct QualityQuery {
     pub now_us: i64,
     /// Also report these periods. They are fewer than 2¹⁵, in ascending order, and cover the time range.
     pub periods: Vec<Period>,
-    /// The time after which the truth about a prediction is complete.
+    /// The time after which the ground truth for a prediction is complete.
     pub after: Option<Duration>,
     /// The label of predictions that have none; `None` leaves them out.
     pub missing: Option<String>,
@@ -43,10 +43,10 @@ pub struct QualityQuery {
     pub positive: Option<String>,
     /// Scores from this value on predict the positive class. By default the model's own class counts, or 0.5.
     pub threshold: Option<f64>,
-    /// The classes that the columns of the score stand for. By default they follow from the model's predicted
+    /// The classes that the columns of the score represent. By default they follow from the model's predicted
     /// classes, or are 0, 1, 2 and so on.
     pub classes: Vec<String>,
-    /// Without `classes`: those that the outputs of each version are known to have.
+    /// Without `classes`: the classes that the outputs of each version are known to have.
     pub version_classes: BTreeMap<String, Vec<ScoreClasses>>,
     /// The field whose value makes predictions dependent, such as a customer. By default it is the join key.
     pub unit: Option<String>,
@@ -54,7 +54,7 @@ pub struct QualityQuery {
     pub segments: Vec<String>,
     /// The segment fields whose numbers are never binned.
     pub categorical: Vec<String>,
-    /// Report the largest segments in each period too, and not only over the whole time.
+    /// Report the largest segments in each period too, and not only over the entire time.
     pub has_segments_by_period: bool,
     /// Labels of the versions to report; empty for all.
     pub versions: Vec<String>,
@@ -93,7 +93,7 @@ impl QualityQuery {
     }
 }
 
-/// A table of labels, in any place and format that batch jobs can read.
+/// A table of labels, in any location and format that batch jobs can read.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LabelTable {
@@ -113,7 +113,7 @@ pub struct LabelTable {
     pub time_zone: Option<String>,
     /// `None` picks the newest, and warns if this matters.
     pub pick: Option<Pick>,
-    /// The form of CSV files, as in `starling run --csv KEY=VALUE`.
+    /// The format of CSV files, as in `starling run --csv KEY=VALUE`.
     pub csv: Vec<(String, String)>,
     /// Columns of text files that are text, whatever they look like.
     pub text: Vec<String>,

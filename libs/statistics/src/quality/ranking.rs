@@ -3,7 +3,7 @@
 
 use super::CurvePoint;
 
-/// Most points of a curve.
+/// Maximum number of points of a curve.
 const POINTS_MAX: usize = 100;
 
 /// One number for each row, in ascending order of the scores. From the highest bits down, it holds a number that only
@@ -52,7 +52,8 @@ impl Ranking {
         };
         let mut keys: Vec<u64> = (0..rows).map(key).collect();
         keys.sort_unstable();
-        // Scores of type `float32` lose no bits. Others may differ in those that were cut off, so they get ranks.
+        // Scores of type `float32` lose no bits. Others may differ in those that were dropped, so they get
+        // ranks.
         if lost != 0 {
             let exact = |key: u64| ordered_bits(score(((key & mask) >> 1) as usize));
             let mut rank = 0_u64;

@@ -27,14 +27,14 @@ pub struct QualityReport {
     pub recent: BTreeMap<String, RecentRows>,
     /// Predictions of a node could not be read.
     pub is_incomplete: bool,
-    /// Whether a prediction gets a label depends on a version's answer. The notes say more.
+    /// Whether a prediction gets a label depends on a version's output. The notes have the details.
     pub is_coverage_uneven: bool,
     /// `None` if nothing was logged, so that no label was read.
     pub labels: Option<LabelCounts>,
     /// Predictions that are left out although a label may exist: they have no key, their labels contradict each other
     /// or do not fit the model, or they are not finite.
     pub unusable_rows: u64,
-    /// Warnings for the user as whole sentences, such as that no key of the labels matches a prediction.
+    /// Warnings for the user as complete sentences, such as that no key of the labels matches a prediction.
     pub notes: Vec<String>,
 }
 
@@ -59,7 +59,7 @@ pub struct RecentRows {
     pub non_finite_rows: u64,
 }
 
-/// What became of the labels. The other counts add up to `read`.
+/// The numbers of labels by their outcome in the join. The other counts add up to `read`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LabelCounts {
@@ -88,7 +88,7 @@ pub struct LabelCounts {
 #[serde(rename_all = "camelCase")]
 pub struct Group {
     pub version: String,
-    /// `None` for the whole time range.
+    /// `None` for the entire time range.
     pub period: Option<Period>,
     /// `None` for all rows.
     pub segment: Option<Segment>,
@@ -197,9 +197,9 @@ pub struct PairedComparison {
     pub differences: MetricValues,
     /// The number of `rows` that have a label, their own or the `missing` one.
     pub rows_with_label: u64,
-    /// Rows that the baseline has scored and the candidate has not: it refuses them, or answers NaN.
+    /// Rows that the baseline has scored and the candidate has not: it refuses them, or returns NaN.
     pub candidate_failures: u64,
-    /// Rows that the baseline cannot score, whose inputs the log lacks, or whose label does not fit.
+    /// Rows that the baseline cannot score, whose inputs the log does not have, or whose label does not fit.
     pub left_out_rows: u64,
     /// `None` if the candidate has no failures.
     pub with_failures: Option<MetricsWithFailures>,
@@ -218,7 +218,7 @@ pub struct PairedComparison {
 #[serde(rename_all = "camelCase")]
 pub struct UnusableLabels {
     pub count: u64,
-    /// The most frequent one.
+    /// The most frequent cause.
     pub cause: Option<UnusableCause>,
     /// The number of predictions whose own label can be used.
     pub usable: u64,

@@ -66,7 +66,7 @@ impl Units {
     }
 }
 
-/// Turns a sum of squares of so many values into one of sample variances.
+/// Turns a sum of squares of this many values into one of sample variances.
 pub(super) fn bessel(values: usize) -> f64 {
     values as f64 / (values as f64 - 1.0).max(1.0)
 }

@@ -8,10 +8,10 @@
 //! D = max(1, (Σ r_g² + u) / (Σ n m (1 - m) + 1)).
 //!
 //! The residuals r_g of clusters are taken around the mean m of all arms together, because the few units of a
-//! single arm may be alike by chance. u is the average number of rewards from the unit of a reward. Units are
-//! assigned to clusters by a hash, so u is the variance of the clusters' counts divided by their mean. The
-//! terms u and 1 stand for one imagined success of a unit that sends nothing else. They matter while there
-//! are few successes, when it is unknown whether units repeat themselves.
+//! single arm may be similar by chance. u is the average number of rewards from the unit of a reward. Units
+//! are assigned to clusters by a hash, so u is the variance of the clusters' counts divided by their mean.
+//! The terms u and 1 represent one imagined success of a unit that sends nothing else. They matter while
+//! there are few successes, when it is unknown whether units repeat themselves.
 
 use super::arm::{ArmSums, CLUSTERS};
 use crate::error::InferenceError;

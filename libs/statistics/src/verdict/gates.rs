@@ -1,6 +1,6 @@
 //! Gates on rates and on differences.
 //!
-//! Rates are judged by the beta-binomial sequence, which is exact from the first request on. It assumes
+//! Rates are evaluated by the beta-binomial sequence, which is exact from the first request on. It assumes
 //! independent requests. If few units send very many of them, count units instead, or use a smaller level.
 
 use super::{Reason, TestResult, TestSettings, Verdict};
@@ -16,7 +16,7 @@ pub fn error_rate(errors: u64, requests: u64, max: Probability, bar: &TestSettin
     judged.unwrap_or_else(|error| TestResult::open(max.get(), requests, error))
 }
 
-/// Passes if at least `min` of the compared answers agree.
+/// Passes if at least `min` of the compared responses agree.
 #[must_use]
 pub fn agreement(agreed: u64, compared: u64, min: Probability, bar: &TestSettings) -> TestResult {
     let judged = rate(agreed, compared, bar)

@@ -1,7 +1,7 @@
-//! Requires several equal verdicts in a row before a step, so that a single look never decides.
+//! Requires several equal verdicts in a row before a step, so that a single evaluation never decides.
 //!
-//! The state is two small integers, which the caller keeps between looks. A new leader starts without them,
-//! which only costs additional looks.
+//! The state is two small integers, which the caller keeps between evaluations. A new leader starts without
+//! them, which only costs additional evaluations.
 
 use std::num::NonZeroU32;
 

@@ -1,7 +1,8 @@
-//! Judges whether a quantile of the candidate's latency is at most a given multiple of the stable version's.
+//! Evaluates whether a quantile of the candidate's latency is at most a given multiple of the stable
+//! version's.
 //!
 //! Both quantiles are enclosed by ranks ([`quantile_ranks`](crate::confidence::quantile_ranks)), with half of
-//! the level for each. The ratio lies between the quotients of the ends. With few requests, the upper rank
+//! the level for each. The ratio is between the quotients of the ends. With few requests, the upper rank
 //! exceeds their number. Then the largest value is used as the bound as soon as pⁿ permits it. So a candidate
 //! that is ten times slower fails after some hundred requests.
 //!
@@ -34,7 +35,7 @@ pub struct LatencyGate {
     pub max_ratio: f64,
 }
 
-/// Judges the ratio of the two arms' quantiles.
+/// Evaluates the ratio of the two arms' quantiles.
 #[must_use]
 pub fn latency_ratio(
     stable: &dyn OrderStatistics,

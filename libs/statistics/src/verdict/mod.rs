@@ -31,7 +31,7 @@ pub enum Verdict {
     Pass,
     /// The condition does not hold. This is significant at the gate's level.
     Fail,
-    /// The data does not decide the question yet.
+    /// The data is not conclusive yet.
     Inconclusive(Reason),
 }
 
@@ -111,11 +111,11 @@ impl Verdict {
 /// Evidence that a pass requires. A failure always requires proof.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum RequiredEvidence {
-    /// The whole interval must meet the threshold.
+    /// The entire interval must meet the threshold.
     #[default]
     Proven,
     /// The minimum number of samples must be there, the estimate must meet the threshold, and the opposite
-    /// must not be proven. This is for questions that need very many samples to prove, such as the ratio of
+    /// must not be proven. This is for hypotheses that need very many samples to prove, such as the ratio of
     /// two 99th percentiles. Such a pass may be due to chance.
     Plausible,
 }
@@ -162,7 +162,7 @@ impl TestResult {
         }
     }
 
-    /// Judges a quantity that should be at most `threshold`.
+    /// Evaluates a quantity that should be at most `threshold`.
     fn at_most(threshold: f64, estimate: f64, interval: Interval, samples: u64, bar: &TestSettings) -> Self {
         let good = match bar.demand {
             RequiredEvidence::Proven => interval.upper() <= threshold,
@@ -180,7 +180,7 @@ impl TestResult {
         Self { verdict, estimate: Some(estimate), interval, threshold, samples }
     }
 
-    /// Judges a quantity that should be at least `threshold`.
+    /// Evaluates a quantity that should be at least `threshold`.
     fn at_least(threshold: f64, estimate: f64, interval: Interval, samples: u64, bar: &TestSettings) -> Self {
         let mirrored = Self::at_most(-threshold, -estimate, interval.negated(), samples, bar);
         Self { estimate: Some(estimate), interval, threshold, ..mirrored }

@@ -1,4 +1,4 @@
-//! Judges once whether a candidate's metric of model quality is within a margin of the stable version's.
+//! Evaluates once whether a candidate's metric of model quality is within a margin of the stable version's.
 
 use super::{RequiredEvidence, TestResult, TestSettings, Verdict, non_inferior};
 use crate::UNITS_MIN;
@@ -60,7 +60,7 @@ pub enum Evidence {
     Obstacle(Obstacle),
     /// The candidate fails, because it makes the metric undefined or meaningless.
     Undefined,
-    /// It would pass, but the labels may be biased, so the result is inconclusive.
+    /// The candidate would pass, but the labels may be biased, so the result is inconclusive.
     Uneven(TestResult),
     Judged(TestResult),
 }
@@ -103,7 +103,7 @@ pub fn evidence(
             Evidence::Obstacle(Obstacle::FewCompared)
         }
         _ if compared < labels_min => Evidence::TooFewLabels,
-        // A constant answer has a perfect recall, and a high accuracy if its class is frequent.
+        // A constant prediction has a perfect recall, and a high accuracy if its class is frequent.
         _ if account.has_one_class_left && metric.is_of_classes() => Evidence::Undefined,
         _ if account
             .events
@@ -127,8 +127,8 @@ pub fn evidence(
     }
 }
 
-/// Two versions often agree on all of a few events, and then show no error at all. So a pass must also hold with the events in
-/// place of the labels.
+/// Two versions often agree on all of a few events, and then show no error at all. So a pass must also hold
+/// with the events instead of the labels.
 fn needs_more_events(metric: Metric, events: u64, difference: Difference, margin: f64, alpha: Alpha) -> bool {
     match difference {
         Difference::Unknown => false,
@@ -175,10 +175,11 @@ impl PairedAdvantage {
     }
 }
 
-/// Passes if the whole two-sided interval is above `-margin`. If two versions differ in few rows, these show too
-/// small an error, so the interval of a share is widened by the term that Wilson's interval has for that. Losses
-/// are skewed, so a sample that lacks the large ones looks both better and more certain than it is; their interval is
-/// widened by the first term of the Edgeworth expansion (Hall 1992), with the skewness of an exponential distribution.
+/// Passes if the entire two-sided interval is above `-margin`. If two versions differ in few rows, these show
+/// too small an error, so the interval of a share is widened by the term that Wilson's interval has for that.
+/// Losses are skewed, so a sample without the large ones looks both better and more certain than it is; their
+/// interval is widened by the first term of the Edgeworth expansion (Hall 1992), with the skewness of an
+/// exponential distribution.
 #[must_use]
 pub fn quality(advantage: PairedAdvantage, margin: f64, alpha: Alpha) -> TestResult {
     let PairedAdvantage { value, standard_error, labels, is_share } = advantage;
@@ -200,15 +201,16 @@ pub fn quality(advantage: PairedAdvantage, margin: f64, alpha: Alpha) -> TestRes
     )
 }
 
-/// The labels with which an equal model passes at least 80% of the time, if the stable version's metric has this
-/// standard error on so many `labels`. It takes the errors of the two versions to be independent, so fewer usually do.
+/// The number of labels with which an equal model passes at least 80% of the time, if the stable version's
+/// metric has this standard error on this many `labels`. It takes the errors of the two versions to be
+/// independent, so fewer usually do.
 #[must_use]
 pub fn labels_needed(standard_error: f64, labels: u64, margin: f64, alpha: Alpha) -> u64 {
     let z = normal_upper_quantile(alpha.get() / 2.0) + normal_upper_quantile(MISSES);
     (2.0 * labels as f64 * (z * standard_error / margin).powi(2)).ceil() as u64
 }
 
-/// The standard error that a two-sided 95% interval stands for.
+/// The standard error that a two-sided 95% interval implies.
 #[must_use]
 pub fn standard_error_of(low: f64, high: f64) -> f64 {
     (high - low) / (2.0 * normal_upper_quantile(Alpha::FIVE_PERCENT.get() / 2.0))

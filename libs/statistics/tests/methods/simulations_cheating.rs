@@ -22,13 +22,13 @@ enum Trick {
     None,
     Constant,
     DropsClass,
-    /// It returns poor items in a perfect order.
+    /// The candidate returns poor items in a perfect order.
     DropsItems,
-    /// Its bad lists get no labels.
+    /// The candidate's bad lists get no labels.
     DropsRequests,
-    /// It fails on the hard requests, also in a replay.
+    /// The candidate fails on the hard requests, also in a replay.
     Refuses,
-    /// It fails on them only live, and they get no labels.
+    /// The candidate fails on the hard requests only live, and they get no labels.
     FailsLive,
 }
 
@@ -51,7 +51,7 @@ fn settings(metric: Metric) -> (&'static [Model], f64) {
         Ndcg | Mrr | HitRate => (&[Model::Ranker], 0.08),
         // No gate takes these.
         Calibration | Bias | Coverage => (&[], 0.0),
-        // It needs a formula, and has its own simulation.
+        // A custom metric needs a formula, and has its own simulation.
         Custom(_) => (&[], 0.0),
     }
 }
@@ -176,7 +176,7 @@ fn rankers(random: &mut StdRng, trick: Trick, metric: Metric) -> Measurement {
         let scores = ListScores::new(&Vec::from_iter((1..).zip(shown)), 3);
         DrawnList {
             scores: (!(trick == Trick::DropsRequests && is_bad)).then_some(scores),
-            // The stable version answers in its place, and earns these labels.
+            // The stable version serves these requests instead, and earns these labels.
             has_failed: trick == Trick::FailsLive && random.random_bool(0.3),
             epoch: 0,
             unit: random.random(),

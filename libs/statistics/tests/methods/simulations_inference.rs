@@ -1,5 +1,5 @@
 //! Simulations with fixed seeds that measure the error rates of the methods, over many experiments with
-//! repeated looks.
+//! repeated evaluations.
 
 use starling_statistics::confidence::{
     AsymptoticSequence, BernoulliSequence, BetaBinomialMixture, RunningPValue, quantile_ranks,
@@ -87,7 +87,7 @@ fn peeking_at_a_z_test_deceives_and_an_always_valid_test_does_not() {
     }
     let share = |times: u64| times as f64 / EXPERIMENTS as f64;
     // The z-test is the control: its error rate shows that the simulation detects the effect of repeated
-    // looks.
+    // evaluations.
     assert!(share(by_z) > 0.30, "a z-test looked at 100 times: {}", share(by_z));
     assert!(share(by_sequence) <= 0.05, "asymptotic sequence: {}", share(by_sequence));
     // The p-value and the interval are the same test.
@@ -109,7 +109,7 @@ fn watching_the_sample_ratio_raises_few_false_alarms() {
             for _ in 0..PER_LOOK {
                 counts[usize::from(random.happens(*weight))] += 1;
             }
-            // Pearson's test is the control. It exceeds this value at one look in twenty.
+            // Pearson's test is the control. It exceeds this value at one evaluation in twenty.
             let all = (counts[0] + counts[1]) as f64;
             let off = counts[1] as f64 - all * *weight;
             chi_square_says |= off * off / (all * *weight * (1.0 - *weight)) > 3.841_459;
@@ -129,7 +129,7 @@ fn watching_the_sample_ratio_raises_few_false_alarms() {
     assert!(by_chi_square as f64 / EXPERIMENTS as f64 > 0.30, "the control: {by_chi_square}");
 }
 
-/// Sample sizes for looks from `first` to `last`. Each is an eighth larger than the one before.
+/// Sample sizes for evaluations from `first` to `last`. Each is an eighth larger than the one before.
 fn growing_looks(first: u64, last: u64) -> Vec<u64> {
     let mut looks = vec![first];
     while let Some(look) = looks.last().map(|look| look + (look / 8).max(1)) {

@@ -157,7 +157,7 @@ fn a_winner_is_found_as_often_as_by_gbstats() {
         let mut ours = 0;
         let mut rival = 0;
         let mut runs = 0;
-        // The ratio is least precise where the rival finds only some of the winners.
+        // The ratio is least precise where `gbstats` finds only some of the winners.
         while runs < RUNS || runs < 8 * RUNS && (runs / 5..runs * 4 / 5).contains(&rival) {
             let outcome = setting.run(runs);
             ours += u64::from(outcome.ours == Recommendation::Winner { arm: 1 });

@@ -8,7 +8,7 @@ use starling_statistics::quality::{ClassSample, Estimate, LabelledSample, Metric
 
 const ROUNDS: usize = 2_000;
 const ROWS: usize = 600;
-/// The truth is measured on so many rows.
+/// The truth is measured on this many rows.
 const POPULATION: usize = 500_000;
 
 pub fn normal(random: &mut StdRng) -> f64 {

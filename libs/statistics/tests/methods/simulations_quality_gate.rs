@@ -166,7 +166,8 @@ fn a_worse_model_does_not_pass_by_what_the_measurement_lacks_and_no_gate_waits_w
     }
 }
 
-/// The share of runs that pass. The gate first looks at `frauds` frauds, and again at each tenth more while it waits.
+/// The share of runs that pass. The gate first evaluates at `frauds` frauds, and again at each tenth more
+/// while it waits.
 fn recall_passes(frauds: usize, margin: f64, lost: f64, gained: f64) -> f64 {
     const ROWS_PER_FRAUD: usize = 200;
     let mut random = StdRng::seed_from_u64(frauds as u64);

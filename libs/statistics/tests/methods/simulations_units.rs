@@ -20,7 +20,7 @@ enum Habit {
     Alike(f64),
 }
 
-/// Units of a simulation, and the number of requests between two looks.
+/// Units of a simulation, and the number of requests between two evaluations.
 struct World {
     units: usize,
     requests_per_look: usize,

@@ -10,7 +10,7 @@ use crate::{Branch, Categories, Ensemble, Link, Score, Split, SplitTest, TreeErr
 const CUT_OFF: &str = "the file is truncated";
 const PANDAS_LINE: &str = "pandas_categorical:";
 const VERSIONS: [&str; 3] = ["v2", "v3", "v4"];
-/// Most words in the category sets of all splits together.
+/// Maximum number of words in the category sets of all splits together.
 const CATEGORY_WORDS_MAX: usize = 1 << 24;
 
 /// Bits of `decision_type`.
@@ -50,7 +50,7 @@ impl<'a> Section<'a> {
 }
 
 /// # Errors
-/// The file is damaged, or uses something that only LightGBM itself can run.
+/// The file is corrupt, or uses something that only LightGBM itself can run.
 pub fn read_lightgbm(bytes: &[u8]) -> Result<Booster, TreeError> {
     let text = str::from_utf8(bytes).map_err(|_| unsupported("its text is not UTF-8"))?;
     // Releases before 2.2 go from the last tree to the importances.
@@ -173,8 +173,8 @@ fn categorical_features(parameter: &str, infos: &[&str]) -> Vec<usize> {
     features.into_iter().filter(|feature| *feature < infos.len()).collect()
 }
 
-/// An ordered categorical has a list and is no categorical feature, and a column of plain integers can be one without
-/// a list. So the lists must be as many as the features, and fit their codes.
+/// An ordered categorical has a list and is not a categorical feature, and a column of plain integers can be
+/// one without a list. So the lists must be as many as the features, and fit their codes.
 fn likely_pairs(
     features: &[usize],
     lists: &[CategoryValues],

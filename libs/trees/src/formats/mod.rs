@@ -1,5 +1,5 @@
-//! Reads the model files of XGBoost and LightGBM. A damaged file is refused in time and memory that are proportional
-//! to its size.
+//! Reads the model files of XGBoost and LightGBM. A corrupt file is refused in time and memory that are
+//! proportional to its size.
 
 mod lightgbm;
 mod stated;
@@ -15,7 +15,7 @@ use crate::{Ensemble, TreeError, invalid, unsupported};
 
 const FEATURES_MAX: usize = 1 << 20;
 
-/// The trees of a file, and what it says about its inputs and outputs.
+/// The trees of a file, and the metadata of its inputs and outputs.
 #[derive(Debug, Clone)]
 pub struct Booster {
     pub ensemble: Ensemble,
@@ -38,11 +38,12 @@ pub struct Booster {
     pub labels: Option<CategoryValues>,
     /// Whether the library sorts the scores of each row, so that quantiles cannot cross.
     pub sorts_scores: bool,
-    /// A number that stands for a missing value. XGBoost compares it in single precision.
+    /// A number that means a missing value. XGBoost compares it in single precision.
     pub missing: Option<f32>,
-    /// Why predictions may differ from those of an earlier release of Starling.
+    /// The reason why predictions may differ from those of an earlier release of Starling.
     pub correction: Option<&'static str>,
-    /// Why the trees may not predict what the library does. Earlier releases served such files, so the caller decides.
+    /// The reason why the trees may not predict what the library does. Earlier releases served such files, so
+    /// the caller decides.
     pub objection: Option<TreeError>,
     /// A sentence for the user, if the release that wrote the file is newer than the tested ones.
     pub warning: Option<String>,

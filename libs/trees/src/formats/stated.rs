@@ -1,4 +1,4 @@
-//! Applies the option `categories`, by which a version states the categories that its file lacks.
+//! Applies the option `categories`, by which a version states the categories that its file does not have.
 
 use std::collections::{BTreeMap, HashSet};
 

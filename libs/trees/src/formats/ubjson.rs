@@ -72,7 +72,7 @@ impl<'de> Reader<'de> {
         let marker = if self.skip(b'$') { Some(self.marker()?) } else { None };
         let left = if self.skip(b'#') { Some(self.length()?) } else { None };
         self.nesting += 1;
-        // Items that take no bytes would let a small file stand for billions of them.
+        // Items that take no bytes would let a small file expand to billions of them.
         if self.nesting > NESTING_MAX || matches!(marker, Some(b'Z' | b'T' | b'F')) {
             return Err(Error::custom("it is not nested as XGBoost nests its models"));
         }

@@ -26,7 +26,7 @@ const UINT16: i64 = 12;
 const UINT32: i64 = 14;
 const UINT64: i64 = 16;
 const OUTPUTS_MAX: usize = 1 << 16;
-/// Most words in the category sets of all splits together.
+/// Maximum number of words in the category sets of all splits together.
 const CATEGORY_WORDS_MAX: usize = 1 << 24;
 
 /// The major and the minor version.
@@ -40,7 +40,7 @@ struct Estimator {
     kind: String,
     #[serde(rename = "classes_")]
     classes: Vec<Value>,
-    /// A number that stands for a missing value.
+    /// A number that means a missing value.
     missing: Option<f64>,
 }
 
@@ -144,7 +144,7 @@ enum Flag {
 }
 
 /// # Errors
-/// The file is damaged, or uses something that only XGBoost itself can run.
+/// The file is corrupt, or uses something that only XGBoost itself can run.
 pub fn read_xgboost(bytes: &[u8]) -> Result<Booster, TreeError> {
     let file = parse::<File>(bytes);
     // A later release may have another layout, which is no sign of damage.

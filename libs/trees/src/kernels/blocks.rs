@@ -1,8 +1,9 @@
 //! The kernel for batches. It scores blocks of rows with one byte per row, in loops that the compiler vectorises.
 //!
-//! Each key is first replaced by its bin, the number of limits below it. A row's position in a tree is the leftmost
-//! leaf of the subtree that it has reached. All splits are visited in pre-order, and a row moves right if it stands at
-//! the split and its bin is above the split's. The cost grows with the number of splits, and not with the depth.
+//! Each key is first replaced by its bin, the number of limits below it. A row's position in a tree is the
+//! leftmost leaf of the subtree that it has reached. All splits are visited in pre-order, and a row moves
+//! right if it is at the split and its bin is above the split's. The cost grows with the number of splits,
+//! and not with the depth.
 
 use std::ops::Range;
 
@@ -51,7 +52,7 @@ struct ByteSplit {
 #[derive(Debug)]
 struct ByteTree {
     has_sets: bool,
-    /// A symmetric tree has only these, one for each level. They move a row wherever it stands.
+    /// A symmetric tree has only these, one for each level. They move a row regardless of its position.
     level_splits: Vec<ByteSplit>,
     /// In pre-order.
     upper_splits: Vec<ByteSplit>,
@@ -61,7 +62,7 @@ struct ByteTree {
 
 #[derive(Debug)]
 pub(super) struct Blocks<F: Float> {
-    /// For each source.
+    /// The tables of each source.
     tables: Vec<Vec<BinTable<F::Key>>>,
     /// Number of columns that these tables fill.
     bin_columns: usize,

@@ -6,9 +6,10 @@ use super::keys::{BELOW_ALL, Encoding, Float, KeySource};
 use super::sets::{KeySet, KeySets};
 use crate::{Branch, Ensemble, Split, SplitTest, TreeError};
 
-/// Most leaf values of a model. A tree has one for each of its leaves and each sum that it adds to.
+/// Maximum number of leaf values of a model. A tree has one for each of its leaves and each sum that it adds
+/// to.
 const VALUES_MAX: usize = 1 << 26;
-/// Most columns of keys. Each takes up to 2 KiB during a call.
+/// Maximum number of columns of keys. Each takes up to 2 KiB during a call.
 const SOURCES_MAX: usize = 1 << 16;
 /// A block reads this many values from the start of a tree's table, however few leaves the tree has.
 pub(super) const BLOCK_LEAVES_MAX: usize = 256;
@@ -16,7 +17,7 @@ pub(super) const BLOCK_LEAVES_MAX: usize = 256;
 pub(super) struct FlatSplit<K> {
     pub source: usize,
     pub limit: K,
-    /// The number of the set that decides in place of the limit.
+    /// The number of the set that decides instead of the limit.
     pub set: Option<usize>,
     pub missing_goes_right: bool,
     /// Number of the leftmost leaf below the split.

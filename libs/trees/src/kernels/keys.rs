@@ -101,7 +101,8 @@ pub(super) enum Encoding {
     Number,
     /// Zero counts as missing.
     NonZero,
-    /// The key is one more than the code of the category. A value that is no code has a key beyond every set.
+    /// The key is one more than the code of the category. A value that is not a code has a key beyond every
+    /// set.
     Code {
         truncates_negative: bool,
     },

@@ -92,7 +92,7 @@ impl Scorer {
         Ok(Self { kernels, instruction_set: fastest })
     }
 
-    /// The memory of its tables.
+    /// The memory of the scorer's tables.
     pub fn heap_bytes(&self) -> usize {
         match &self.kernels {
             ByPrecision::Single(kernels) => kernels.heap_bytes(),

@@ -7,7 +7,7 @@ use crate::heap::{bytes_of, bytes_with};
 
 /// The eighth bit is the sign, which a comparison of bytes would misread.
 const TABLE_SETS_MAX: usize = 7;
-/// Most tables of a model. Each takes a column of [`BLOCK_ROWS`] bytes during a call.
+/// Maximum number of tables of a model. Each takes a column of [`BLOCK_ROWS`] bytes during a call.
 const TABLES_MAX: usize = 1 << 16;
 const BYTES_MAX: usize = 1 << 26;
 /// A table of this size can be read with a byte, and without a check of its bounds.
@@ -15,7 +15,7 @@ const SHORT: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct SetTables {
-    /// For each source. The last entry of a table stands for all larger keys.
+    /// The tables of each source. The last entry of a table represents all larger keys.
     tables: Vec<Vec<Box<[u8]>>>,
     /// For each set: its table, counted over all sources, and its bit.
     pub places: Vec<(usize, u8)>,

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use crate::TreeError;
 
-/// Most keys of all sets together.
+/// Maximum number of keys of all sets together.
 const KEYS_MAX: usize = 1 << 31;
 
 /// The keys of one source that go right.

@@ -19,8 +19,8 @@ const MANY_ROWS: usize = 64;
 const GROUP_ROWS: usize = 16;
 /// The rows would visit only a small part of a larger tree, so it is not read ahead.
 const PREFETCHED_NODES_PER_ROW: usize = 16;
-/// Most rows that pass through one tree before the next tree is loaded. All nodes go through the cache for each such
-/// block of rows.
+/// Maximum number of rows that pass through one tree before the next tree is loaded. All nodes go through the
+/// cache for each such block of rows.
 const ROWS_MAX: usize = 1_024;
 /// The keys of a block should stay in the cache of a core.
 const KEY_BYTES_MAX: usize = 512 << 10;
@@ -35,7 +35,7 @@ struct Node<K> {
     left: u32,
 }
 
-/// The place of a set's bits, one for each key up to `end`. The default is a set without members.
+/// The location of a set's bits, one for each key up to `end`. The default is a set without members.
 #[derive(Debug, Clone, Copy, Default)]
 struct SetBits {
     start: u32,
@@ -234,7 +234,7 @@ fn prefetch<T: Copy>(elements: &[T], bits: impl Fn(T) -> u64) {
     std::hint::black_box(of_each_line.fold(0, |all, element| all ^ bits(*element)));
 }
 
-/// Returns the place of each set, and the bits of all. The first bit belongs to no set.
+/// Returns the location of each set, and the bits of all. The first bit belongs to no set.
 fn packed(sets: &[KeySet<'_>]) -> (Vec<SetBits>, Vec<u64>) {
     let mut places = Vec::new();
     let mut bits = vec![0];

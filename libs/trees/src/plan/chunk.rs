@@ -11,7 +11,7 @@ use crate::groups::Groups;
 /// The index of a feature or a term, and its value.
 pub(super) type Entry = (u32, f64);
 
-/// Its methods count rows from its first one.
+/// Row indexes in the methods are relative to the chunk.
 pub(super) struct Chunk<'a> {
     inputs: &'a [Column<'a>],
     rows: Range<usize>,
@@ -97,7 +97,7 @@ impl<'a> Chunk<'a> {
         self.added.len()
     }
 
-    /// `None` for a column of texts.
+    /// `None` for a column of strings.
     pub(super) fn numbers(&self, column: usize) -> Option<FeatureBytes<'_>> {
         match self.inputs.get(column) {
             Some(Column::Numbers(numbers)) => Some(numbers.without_first(self.rows.start)),

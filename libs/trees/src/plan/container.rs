@@ -23,7 +23,7 @@ impl Container {
     /// Returns the format, the header and the data.
     ///
     /// # Errors
-    /// The file is damaged, or has another format.
+    /// The file is corrupt, or has another format.
     pub fn split<'a>(&self, file: &'a [u8]) -> Result<(u32, &'a [u8], &'a [u8]), TreeError> {
         let cut_off = || invalid("it is truncated");
         let (contents, checksum) = file.split_last_chunk::<32>().ok_or_else(cut_off)?;

@@ -1,4 +1,4 @@
-//! Reads the arrays behind the header of a plan, and limits the memory that they stand for.
+//! Reads the arrays after the header of a plan, and limits the memory that they expand to.
 
 use std::cell::Cell;
 
@@ -6,7 +6,8 @@ use serde::Deserialize;
 
 use crate::{TreeError, invalid, unsupported};
 
-/// Most numbers that the reader derives from a file, such as leaf values. A few bytes can stand for many.
+/// Maximum number of values that the reader derives from a file, such as leaf values. A few bytes can expand
+/// to many.
 const NUMBERS_MAX: usize = 1 << 26;
 
 /// A float as text, because JSON has neither NaN nor infinities.
@@ -18,7 +19,7 @@ pub(super) struct Number(pub f64);
 #[derive(Debug, Clone, Copy, Deserialize)]
 pub(super) struct Section(usize, usize);
 
-/// Texts that follow each other, and the offset of the end of each.
+/// Strings that follow each other, and the offset of the end of each.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Texts {
@@ -28,7 +29,7 @@ pub(super) struct Texts {
 
 pub(super) struct Data<'a> {
     bytes: &'a [u8],
-    /// Sections do not overlap, so a small file cannot stand for a huge one.
+    /// Sections do not overlap, so a small file cannot expand to a huge one.
     unread: Cell<usize>,
     /// See [`NUMBERS_MAX`].
     numbers: Cell<usize>,

@@ -50,7 +50,7 @@ pub(super) enum Operation {
 #[derive(Debug)]
 pub(super) enum Operand {
     Constant(f64),
-    /// It has no terms.
+    /// The block has no terms.
     Block(Block),
 }
 
@@ -225,8 +225,9 @@ impl Expression {
             .find_map(|it| if let Operand::Constant(constant) = it { Some(*constant) } else { None })
     }
 
-    /// A value of the operand at `index` that gives this result, or nearly. If the other operand is a column, it is taken
-    /// for 0 in a sum and for 1 in a product. `None` if the result does not follow the operand's size.
+    /// A value of the operand at `index` that gives this result, or nearly. If the other operand is a column,
+    /// it is treated as 0 in a sum and for 1 in a product. `None` if the result does not follow the operand's
+    /// size.
     pub(super) fn undo(&self, index: usize, result: f64) -> Option<f64> {
         let term = self.constant().unwrap_or(0.0);
         let factor = self.constant().unwrap_or(1.0);

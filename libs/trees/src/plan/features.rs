@@ -12,14 +12,14 @@ use crate::heap::bytes_of;
 /// The values of one input column for all rows.
 #[derive(Debug, Clone)]
 pub enum Column<'a> {
-    /// A gap is NaN.
+    /// A missing value is NaN.
     Numbers(FeatureBytes<'a>),
     Texts(Vec<Option<&'a str>>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Value<'a> {
-    /// A gap is NaN.
+    /// A missing value is NaN.
     Number(f64),
     Text(Option<&'a str>),
 }
@@ -39,13 +39,14 @@ pub enum RefusalKind {
     UnknownCategory,
     /// A number that the integer type of its column cannot hold.
     NotInteger,
-    /// Own code raises the fault with this index.
+    /// The user's code raises the fault with this index.
     Raised(u16),
     /// A number of which the model takes the logarithm.
     NotPositive,
 }
 
-/// Gives each value of a column a slot: the index of its category, or the slot for gaps or for other values.
+/// Gives each value of a column a slot: the index of its category, or the slot for missing values or for
+/// other values.
 #[derive(Debug)]
 pub(super) struct Lookup {
     pub column: usize,
@@ -55,7 +56,7 @@ pub(super) struct Lookup {
     pub gap: Option<u32>,
     pub unknown: Option<u32>,
     pub refuses_infinite: bool,
-    /// If set, only the whole numbers in this range are accepted.
+    /// If set, only the integers in this range are accepted.
     pub integers: Option<RangeInclusive<f64>>,
     /// Whether a number is rounded to float32 first.
     pub is_single: bool,
@@ -64,7 +65,7 @@ pub(super) struct Lookup {
 #[derive(Debug)]
 pub(super) enum Keys {
     Strings(HashMap<String, u32>),
-    /// By [`number_key`].
+    /// Keyed by [`number_key`].
     Numbers(HashMap<u64, u32>),
 }
 
@@ -169,7 +170,7 @@ impl Lookup {
 
 impl Table {
     fn value(&self, slot: u32) -> f64 {
-        // The table of an ordinal encoder has every slot in its own place.
+        // The table of an ordinal encoder has every slot at its own index.
         match self.others.get(slot as usize) {
             Some((own, value)) if *own == slot => *value,
             _ => self

@@ -21,21 +21,21 @@ use crate::{Ensemble, Link, TreeError, invalid, unsupported};
 
 /// `format_of` in `plan_file.py` knows which parts need which format.
 const PLAN: Container = Container { magic: b"STARPLAN", format: 3 };
-/// Most input columns, and most added columns.
+/// Maximum number of input columns, and of added columns.
 const COLUMNS_MAX: usize = 1 << 16;
-/// Most lookups, and most blocks of features of a predictor. Each takes up to 2 KiB during a call.
+/// Maximum number of lookups, and of blocks of features of a predictor. Each takes up to 2 KiB during a call.
 const BLOCKS_MAX: usize = 1 << 18;
 const VECTORIZERS_MAX: usize = 64;
 const EXPRESSIONS_MAX: usize = 4_096;
 
-/// A plan, with what only checks and explanations need.
+/// A plan, with the data that only checks and explanations need.
 #[derive(Debug)]
 pub struct PlanFile {
     pub plan: Plan,
     /// The library whose model it is, such as `XGBoost`.
     pub library: String,
     pub format: u32,
-    /// For each member, in the order in which they run.
+    /// The trees of each member, in the order in which they run.
     pub(super) trees: Vec<Option<Ensemble>>,
 }
 
@@ -152,13 +152,13 @@ struct Sources<'a> {
     /// Number of input columns, and of those that have been added so far.
     columns: usize,
     faults: usize,
-    /// For each member so far.
+    /// The trees of each member so far.
     trees: Vec<Option<Ensemble>>,
 }
 
 impl PlanFile {
     /// # Errors
-    /// The file is damaged, or has trees that the kernels cannot run.
+    /// The file is corrupt, or has trees that the kernels cannot run.
     pub fn read(bytes: &[u8]) -> Result<Self, TreeError> {
         let (format, header, data) = PLAN.split(bytes)?;
         let data = Data::new(data);

@@ -95,7 +95,7 @@ struct Projection {
 }
 
 impl Plan {
-    /// The memory of its lookups, vocabularies, features and predictors.
+    /// The memory of the plan's lookups, vocabularies, features and predictors.
     pub fn heap_bytes(&self) -> usize {
         bytes_with(&self.lookups, Lookup::heap_bytes)
             + bytes_with(&self.vectorizers, Vectorizer::heap_bytes)

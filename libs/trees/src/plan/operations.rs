@@ -79,7 +79,7 @@ impl Op {
         Ok(())
     }
 
-    /// A value of which the operation makes this one, or nearly.
+    /// The inverse: an input for which the operation returns this value, or nearly.
     pub(super) fn undo(self, value: f64) -> f64 {
         match self {
             Self::Add(Number(term)) => value - term,

@@ -6,7 +6,7 @@ use super::steps::{self, Step};
 
 #[derive(Debug)]
 pub struct Output {
-    /// Set if the scores of the members lie side by side, and not in their mean.
+    /// Set if the scores of the members are concatenated instead of averaged.
     pub(super) join: Option<Join>,
     pub(super) steps: Vec<Step>,
     /// Number of values in each row.
@@ -25,10 +25,10 @@ pub(super) struct Join {
 
 #[derive(Debug)]
 pub(super) struct Part {
-    /// The places of the member's scores in a row.
+    /// The indexes of the member's scores in a row.
     pub from: Range<usize>,
     pub steps: Vec<Step>,
-    /// The places in a joined row to which the results are added.
+    /// The indexes in a joined row to which the results are added.
     pub to: Range<usize>,
 }
 

@@ -1,4 +1,4 @@
-//! What a plan keeps about the code that it was traced from.
+//! Metadata about the user's code from which a plan was traced.
 
 use serde::Deserialize;
 
@@ -11,7 +11,7 @@ pub struct OwnCode {
     pub branches: Vec<(usize, String)>,
 }
 
-/// An error that the code raises for some rows. Its texts are constants, so they never quote a row.
+/// An error that the code raises for some rows. Its strings are constants, so they never quote a row.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Fault {
@@ -28,7 +28,7 @@ pub enum FaultStatus {
     Invalid,
     /// Any other exception.
     Failed,
-    /// An own class with the `status_code` 400.
+    /// A user-defined exception with the `status_code` 400.
     Declined,
     /// The same with 422.
     Unprocessable,

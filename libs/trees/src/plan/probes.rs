@@ -8,18 +8,18 @@ use super::sparse::{Features, InvertedTables};
 use super::{PlanFile, Value};
 use crate::SplitTest;
 
-/// Most thresholds of a feature that are tried.
+/// Maximum number of thresholds of a feature that are tried.
 const THRESHOLDS_MAX: usize = 128;
 /// Values of a feature that are tried besides its thresholds, of which a linear model has none.
 const USUAL_VALUES: [f64; 7] = [-2.3, -1.0, -0.4, 0.0, 0.3, 1.0, 1.7];
-/// Most rows like those of the training that are tried.
+/// Maximum number of rows like those of the training that are tried.
 const TYPICAL_ROWS_MAX: usize = 256;
-/// Most terms of a vocabulary that are tried.
+/// Maximum number of terms of a vocabulary that are tried.
 const TERMS_MAX: usize = 4_096;
-/// Most numbers, and most limits, of a column that an expression reads.
+/// Maximum number of values, and of limits, of a column that an expression reads.
 const OFFERED_MAX: usize = 1_024;
 
-/// What a plan does with one input column.
+/// The test values for one input column, derived from how the plan uses it.
 #[derive(Debug, Default)]
 pub struct Probes<'a> {
     /// Numbers that become a threshold, a limit or an ordinary value of some feature.
@@ -28,13 +28,14 @@ pub struct Probes<'a> {
     pub limits: Vec<f64>,
     /// The categories, in the order of their slots.
     pub categories: Vec<Value<'a>>,
-    /// Its numbers in rows like those of the training, if the model has stored such rows.
+    /// The column's values in rows like those of the training, if the model has stored such rows.
     pub typical: Vec<f64>,
-    /// Terms and stop words, if it is read as free text.
+    /// Terms and stop words, if the column is read as free text.
     pub words: Vec<&'a str>,
     /// Characters that are treated differently in such a text.
     pub characters: Vec<char>,
-    /// Whether it is mixed with other columns in such a way that a huge number gives no comparable answer.
+    /// Whether the column is mixed with other columns in such a way that a huge number gives no comparable
+    /// prediction.
     pub is_mixed: bool,
     lookups: Vec<(usize, &'a Lookup)>,
     refusing: Vec<&'a Block>,
@@ -42,7 +43,7 @@ pub struct Probes<'a> {
 }
 
 impl Probes<'_> {
-    /// It does not see the refusals of added columns.
+    /// Ignores the refusals of added columns.
     pub fn refuses(&self, value: Value<'_>) -> bool {
         let slot = |index: usize| self.lookups.iter().find(|(own, _)| *own == index)?.1.slot(value).ok();
         self.lookups.iter().any(|(_, lookup)| lookup.slot(value).is_err())
@@ -141,7 +142,7 @@ fn add_operands<'a>(columns: &mut [Probes<'a>], expression: &'a Expression, of_r
         probes.is_mixed |= of_result.is_mixed;
         let undo =
             |results: &[f64]| Vec::from_iter(results.iter().filter_map(|it| expression.undo(index, *it)));
-        // Behind an inexact function, a row that aims at a tree's threshold would fail a sound plan.
+        // After an inexact function, a row that aims at a tree's threshold would fail a sound plan.
         if block.ops.iter().all(|op| op.is_exact()) {
             probes.numbers.extend(inputs_for(block, undo(&of_result.numbers)));
         }

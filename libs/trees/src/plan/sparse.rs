@@ -10,7 +10,7 @@ use crate::groups::Groups;
 use crate::heap::{bytes_of, bytes_with};
 use crate::{TreeError, unsupported};
 
-/// Most features, of which nearly all are terms.
+/// Maximum number of features, of which nearly all are terms.
 const FEATURES_MAX: usize = 1 << 23;
 
 /// All features of a predictor.

@@ -202,7 +202,7 @@ impl Step {
         }
     }
 
-    /// `fill` gets a row, and zeros in the place of the new one.
+    /// `fill` gets a row, and a zeroed buffer for the new one.
     fn replace_rows(&self, numbers: &mut Vec<f64>, width: usize, mut fill: impl FnMut(&[f64], &mut [f64])) {
         let new_width = self.width_after(width).unwrap_or(width);
         let mut new = vec![0.0; numbers.len() / width * new_width];

@@ -58,7 +58,7 @@ struct Forest {
 }
 
 impl Forest {
-    /// Leaves are small whole numbers, so every sum is exact and any wrong leaf is likely to show.
+    /// Leaves are small integers, so every sum is exact and any wrong leaf is likely to show.
     fn tree(&mut self, random: &mut TestRng, leaves: usize, sums: usize) -> Branch {
         if leaves == 1 {
             for sum in 0..sums {

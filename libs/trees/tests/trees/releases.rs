@@ -1,4 +1,5 @@
-//! The readers against the files and predictions that `tests/releases/record.py` has recorded for each release.
+//! Tests the readers against the files and predictions that `tests/releases/record.py` has recorded for each
+//! release.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,4 +1,4 @@
-//! Tests the decisions of people: approving a stage, and overruling the plan.
+//! Tests the decisions of users: approving a stage, and overruling the plan.
 
 use starling_domain::rollouts::{RolloutEvent, RolloutOutcome, RolloutPhase};
 use starling_domain::{Event, Rejection};

@@ -9,7 +9,7 @@ use starling_domain::{Command, LogTime, RolloutCommand, State};
 use crate::log::{Log, SECOND_MICROS, join, raise};
 use crate::plans::{NODE, TestPlan, ab_test, abort, arm, bandit, feedback, publish, set_arms, start, totals};
 
-/// A log at feature level 7 with a plan that has just begun.
+/// A log at feature level 7 with a plan that has just started.
 fn running(plan: TestPlan) -> Log {
     let mut log = Log::for_rollouts();
     log.accept(join(1, 7));
@@ -18,7 +18,7 @@ fn running(plan: TestPlan) -> Log {
     log
 }
 
-/// Takes back the rewards of decisions made in these seconds since the rollout began.
+/// Retracts the rewards of decisions made in these seconds since the rollout started.
 fn take_back(log: &Log, from: u64, to: u64) -> Command {
     let at = |second: u64| LogTime::from_micros(log.trial().started.as_micros() + second * SECOND_MICROS);
     let name = "trial".parse().unwrap();
@@ -31,7 +31,7 @@ fn present(log: &Log) -> u32 {
     log.trial().slice_of(LogTime::from_micros(log.log_time_micros))
 }
 
-/// The state for the golden file: a bandit from which rewards were just taken back.
+/// The state for the golden file: a bandit from which rewards were just retracted.
 pub fn state_with_a_cut() -> State {
     let mut log = running(bandit());
     log.wait(10);
@@ -142,13 +142,13 @@ fn a_test_that_never_ends_has_a_bounded_number_of_sums() {
     assert_eq!((learnt.len(), learnt[0]), (257, (0, 2, 0, 0, 744)));
 }
 
-/// Draws the slices of decisions, some of them long ago, and their number of rewards.
+/// Generates the slices of decisions, some of them long ago, and their number of rewards.
 fn any_sums() -> impl Strategy<Value = Vec<(u32, i64)>> {
     let slice = prop_oneof![1..4_u32, 40..80_u32, 3_000..3_020_u32, 4_990..5_010_u32];
     proptest::collection::vec((slice, 1..9_i64), 12)
 }
 
-/// The bytes of the state after rewards arrived in this order. The last seconds were taken back after half of
+/// The bytes of the state after rewards arrived in this order. The last seconds were retracted after half of
 /// the rewards, and the rollout ended after three quarters.
 fn folded(plan: TestPlan, sums: &[(u32, i64)]) -> Vec<u8> {
     let mut log = running(plan);

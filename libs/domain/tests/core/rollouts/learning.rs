@@ -1,4 +1,4 @@
-//! Each reward counts once, in whatever order rewards arrive, and can be taken back.
+//! Each reward counts once, in whatever order rewards arrive, and can be retracted.
 
 use proptest::prelude::*;
 use starling_domain::codec::encode_state;
@@ -155,7 +155,7 @@ fn slices_that_are_too_old_to_be_told_apart_become_one() {
     assert_eq!(log.learnt(), [(0, 2, 0, 0, 11), (3, 2, 0, 0, 16), (SLICES_MAX + 2, 2, 0, 0, 4)]);
 }
 
-/// Takes back the rewards credited between two half seconds.
+/// Retracts the rewards credited between two half seconds.
 fn take_back(from: u64, to: u64) -> Command {
     let at = |second: u64| LogTime::from_micros(second * SECOND_MICROS + SECOND_MICROS / 2);
     let name = "trial".parse().unwrap();
@@ -268,12 +268,12 @@ fn rewards_are_shown_in_whole_numbers_whatever_their_size() {
     assert_eq!(json, expected);
 }
 
-/// Rewards in both arms, given or taken back, in slices from long ago to the present.
+/// Rewards in both arms, given or retracted, in slices from long ago to the present.
 fn any_sum() -> impl Strategy<Value = (u64, u32, i64)> {
     (1..=2_u64, prop_oneof![1..6_u32, 1_000..1_100_u32, 4_990..5_002_u32], -3..4_i64)
 }
 
-/// The deltas of three nodes, in the order of each node, some sent twice. Two lists say which node comes
+/// The deltas of three nodes, in the order of each node, some sent twice. Two lists specify which node comes
 /// next.
 type Deltas = Vec<Vec<Vec<(u64, u32, i64)>>>;
 

@@ -1,5 +1,5 @@
-//! Tests plans that cannot be carried out. Each refusal names the path of the field and says what would be
-//! right.
+//! Tests plans that cannot be carried out. Each refusal names the path of the field and describes the valid
+//! values.
 
 use starling_domain::models::{DataType, VersionSettings};
 use starling_domain::rollouts::SpecProblem;

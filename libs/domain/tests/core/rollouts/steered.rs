@@ -1,4 +1,4 @@
-//! From feature level 9 on, people steer the rollout that they have seen, and not one that has changed since.
+//! From feature level 9 on, a user's action is refused if the rollout has changed since the user read it.
 
 use starling_domain::rollouts::commands::Steering;
 use starling_domain::{Command, FeatureLevel, LogIndex, Rejection, RolloutCommand};

@@ -29,12 +29,12 @@ use crate::model::{ColumnSpec, Element, RowModel};
 pub(super) struct Feeds<'a> {
     inputs: &'a [ColumnSpec],
     feeds: Vec<Feed<'a>>,
-    /// The fields to read. They end with one for each of `parameters`.
+    /// The fields to read. The list ends with one field for each of `parameters`.
     pub fields: Vec<LogField>,
     parameters: Vec<&'a str>,
 }
 
-/// The places of one model input among the fields that are read.
+/// The indexes of one model input among the fields that are read.
 struct Feed<'a> {
     input: &'a ColumnSpec,
     own: Option<usize>,
@@ -62,7 +62,7 @@ enum Form {
 pub(super) struct AlikeRows<'a> {
     pub requests: Vec<&'a Request>,
     pub rows: RecordBatch,
-    /// For each input of the model.
+    /// The columns for each input of the model.
     pub feeds: Vec<InputColumns>,
 }
 
@@ -121,7 +121,8 @@ impl<'a> Feeds<'a> {
                 }
             }
         }
-        // If a version takes two spellings of a name, a gap in one must not be filled from the other.
+        // If a version takes two spellings of a name, a missing value in one must not be filled from the
+        // other.
         let mut spelled_twice = HashSet::new();
         for version in &replayed.versions {
             let mut seen = HashSet::new();

@@ -27,8 +27,8 @@ pub struct FetchedLog {
 }
 
 impl FetchedLog {
-    /// The query for the newest `limit` answered rows that match the `condition`. It also fetches the other rows of
-    /// their requests if the model needs them.
+    /// The query for the newest `limit` served rows that match the `condition`. It also fetches the other
+    /// rows of their requests if the model needs them.
     pub fn query(
         replayed: &ReplayedModel,
         table: &str,

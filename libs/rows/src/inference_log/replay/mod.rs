@@ -34,7 +34,7 @@ use crate::{RowsError, cores};
 
 /// The first column of a replay's results, with each row's index among the chosen rows.
 pub(crate) const INDEX: &str = "starling_replayed_row";
-/// Most independent rows that one thread scores at a time.
+/// Maximum number of independent rows that one thread scores at a time.
 const PART_ROWS_MAX: usize = 1_024;
 
 #[derive(Clone)]
@@ -47,12 +47,14 @@ pub struct ReplayedModel {
     /// Inputs that requests have had from a time on. In those requests NULL is a missing value, and in others an input
     /// that was not sent.
     pub sent_inputs: Vec<(String, i64)>,
-    /// The names that `capture` drops. A row without such an input may have had it, so it gets no default and no gap.
+    /// The names that `capture` drops. A row without such an input may have had it, so it gets no default and
+    /// no missing value.
     pub dropped: Vec<String>,
 }
 
 impl ReplayedModel {
-    /// Whether a version takes several rows in a request, and may answer one differently beside the others.
+    /// Whether a version takes several rows in a request, and may predict differently for a row depending on
+    /// the others.
     fn needs_whole_requests(&self) -> bool {
         // A ranker may take a fixed number of rows.
         let has_rows = |input: &ColumnSpec| {
@@ -161,7 +163,7 @@ pub(crate) async fn replay(
     Ok(skipped)
 }
 
-/// Cuts rows into whole requests, or into runs of independent rows.
+/// Splits rows into complete requests, or into runs of independent rows.
 fn parts_of<'a>(
     alike: &AlikeRows<'a>,
     is_whole: bool,

@@ -11,7 +11,7 @@ use super::{ChosenRow, LeftOut, Skipped};
 use crate::RowsError;
 use crate::inference_log::scan::{LogBatch, LogField, RowGroup};
 
-/// Most rows of whole requests that one replay reads. The newest requests come first.
+/// Maximum number of rows of complete requests that one replay reads. The newest requests come first.
 pub(super) const ROWS_MAX: usize = 2_000_000;
 
 #[derive(Debug, Default)]
@@ -114,7 +114,8 @@ fn rows_of(mut runs: Vec<Run>, room: usize) -> Result<Vec<(u32, u32)>, LeftOut> 
     Ok(rows)
 }
 
-/// Calls `take` with the place in the batch, the prediction id, the number in its request and the time of each row.
+/// Calls `take` with the index in the batch, the prediction id, the number in its request and the time of
+/// each row.
 fn for_each_row(batch: &LogBatch, mut take: impl FnMut(usize, &str, u32, i64)) -> Result<(), RowsError> {
     let column = |place: usize, data_type: &DataType| -> Result<ArrayRef, RowsError> {
         let missing = || {

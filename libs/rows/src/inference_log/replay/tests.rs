@@ -18,7 +18,7 @@ use crate::inference_log::{InferenceLogRows, LoggedRequest, LoggedValue, RowCond
 use crate::model::{Element, RunFailure, Tensor, spec};
 use crate::sink::{RunKey, SinkFormat};
 
-/// Answers the running total of `x`, plus the optional `bonus`. Refuses a negative `x`.
+/// Returns the running total of `x`, plus the optional `bonus`. Refuses a negative `x`.
 struct Totals {
     inputs: Vec<ColumnSpec>,
     outputs: Vec<ColumnSpec>,
@@ -100,7 +100,7 @@ async fn append(table: &InferenceLogTable, number: i64, requests: Vec<LoggedRequ
         .unwrap();
 }
 
-/// Fetches rows as `starling compare` does, into row groups that cut through requests.
+/// Fetches rows as `starling compare` does, into row groups that split requests.
 async fn replayed(folder: &Path, condition: &str, limit: usize) -> (BTreeMap<String, Vec<f64>>, Skipped) {
     let model = totals_model();
     let files = ["whole", "cut"].map(|ending| folder.with_extension(ending));

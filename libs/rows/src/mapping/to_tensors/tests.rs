@@ -143,7 +143,7 @@ fn a_column_of_another_kind_is_refused_as_a_whole() {
 }
 
 proptest! {
-    /// Any whole number is kept, rounded to the nearest float, or refused.
+    /// Any integer is kept, rounded to the nearest float, or refused.
     #[test]
     fn no_whole_number_becomes_another(values in proptest::collection::vec(any::<i64>(), 1..20)) {
         let column: ArrayRef = Arc::new(Int64Array::from(values.clone()));

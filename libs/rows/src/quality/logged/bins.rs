@@ -14,8 +14,8 @@ const VALUES_MAX: usize = 20;
 const BINS: usize = 10;
 /// The edges follow from about this many rows.
 const SAMPLE_ROWS: usize = 100_000;
-/// An edge may lie this share of the rows away from its decile, so that it can be a round number. The names of bins
-/// are subjects of alerts, and should not change with every measurement.
+/// An edge may be this share of the rows away from its decile, so that it can be a round number. The names of
+/// bins are subjects of alerts, and should not change with every measurement.
 const SLACK: f64 = 0.04;
 
 #[derive(Debug, PartialEq)]
@@ -34,7 +34,7 @@ impl Bins {
         if !log.types_of(field).iter().all(|data_type| data_type.is_numeric()) {
             return Ok(None);
         }
-        // An odd step does not keep to one of two kinds of rows that alternate.
+        // An odd step samples both kinds of rows if two kinds alternate.
         let step = (groups.iter().map(RowGroup::rows).sum::<usize>() / SAMPLE_ROWS) | 1;
         let sample = Mutex::new(Vec::new());
         for_each_batch(groups, std::slice::from_ref(field), |_, batch| {

@@ -1,7 +1,7 @@
 //! Matches the labels with a model's classes, and these with the columns of its score.
 //!
-//! The inference log does not have the names of the columns. They follow from the classes that the model predicted
-//! beside the scores, unless the query lists them.
+//! The inference log does not have the names of the columns. They follow from the classes that the model
+//! predicted together with the scores, unless the query lists them.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ use crate::quality::score_range::largest;
 /// The classes of one version.
 #[derive(Debug, Default)]
 pub(super) struct ModelClasses {
-    /// The classes that it is known to have, sorted.
+    /// The classes that the version is known to have, sorted.
     pub known: Vec<String>,
     /// The class of each column, where it is known. A single score counts as the second of two columns.
     pub columns: Vec<Option<String>>,
@@ -109,8 +109,8 @@ impl ModelClasses {
     }
 }
 
-/// Spells each label as the model spells its class. Labels that differ only in case get the first one's spelling,
-/// unless the model tells them apart.
+/// Spells each label as the model spells its class. Labels that differ only in case get the first one's
+/// spelling, unless the model distinguishes them.
 pub(super) fn respelled(labels: &[String], classes: &[String]) -> Vec<String> {
     let are_flags = classes.is_empty() && labels.iter().take(2).all(|label| as_flag(label).is_some());
     let classes = if are_flags { indexes(2) } else { classes.to_vec() };

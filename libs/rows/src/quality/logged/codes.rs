@@ -1,4 +1,4 @@
-//! Gives the few different values of a field, such as versions, classes and segments, small numbers.
+//! Dictionary-encodes fields with few distinct values, such as versions, classes and segments.
 
 use datafusion::arrow::array::{Array, ArrayRef, AsArray, Int32Array, StringArray};
 use datafusion::arrow::compute::{cast, max, min};
@@ -7,12 +7,12 @@ use indexmap::IndexSet;
 
 use crate::RowsError;
 
-/// Most different values of one field.
+/// Maximum number of distinct values of one field.
 pub(super) const VALUES_MAX: usize = 1_000;
 /// The number of a missing value.
 pub(super) const NONE: u16 = u16::MAX;
 
-/// The values of one batch as texts: each row has an index into `texts`.
+/// The values of one batch as strings: each row has an index into `texts`.
 pub(super) struct Codes {
     pub rows: Int32Array,
     pub texts: StringArray,
@@ -49,7 +49,7 @@ impl Codes {
         self.rows.is_valid(row).then(|| self.rows.value(row) as usize)
     }
 
-    /// For each row, whether it has one of the texts.
+    /// For each row, whether it has one of the strings.
     pub(super) fn is_any_of(&self, wanted: &[impl AsRef<str>]) -> Vec<bool> {
         let is_wanted = |text: Option<&str>| wanted.iter().any(|wanted| text == Some(wanted.as_ref()));
         let by_code: Vec<bool> = self.texts.iter().map(is_wanted).collect();

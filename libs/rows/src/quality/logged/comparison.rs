@@ -23,7 +23,7 @@ use crate::inference_log::replay::{ChosenRow, ReplayedModel, Skipped};
 use crate::inference_log::scan::{LogField, LogFiles, RowGroup, for_each_batch};
 use crate::mapping::plan::listed;
 
-/// Loads the baseline (0) or the candidate (1), or says why it cannot be replayed.
+/// Loads the baseline (0) or the candidate (1), or returns the reason why it cannot be replayed.
 #[allow(async_fn_in_trait)]
 pub trait ModelLoader {
     async fn load(&self, index: usize) -> Result<ReplayedModel, String>;
@@ -32,13 +32,13 @@ pub trait ModelLoader {
 /// The two versions of a comparison, the baseline first.
 pub struct Pair<Loader> {
     pub versions: [String; 2],
-    /// The id of a prediction names the drawn version by this number.
+    /// The id of a prediction names the assigned version by this number.
     pub ordinals: [u64; 2],
-    /// Such a version is never replayed, so the sample has only rows that it has answered.
+    /// Such a version is never replayed, so the sample has only rows that it has served.
     pub has_side_effects: [bool; 2],
     pub shadows: LogFiles,
     pub loader: Loader,
-    /// Most rows that are replayed, newest first.
+    /// Maximum number of rows that are replayed, newest first.
     pub replay_rows_max: usize,
 }
 
@@ -51,7 +51,7 @@ enum Source {
 
 /// A labelled row, with the source and the index of each version's prediction.
 struct Case {
-    /// Its index counts the rows of all versions together.
+    /// The row's index counts the rows of all versions together.
     row: LabelledRow,
     origin: LogPosition,
     predictions: [Option<(Source, u32)>; 2],

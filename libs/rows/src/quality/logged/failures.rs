@@ -1,4 +1,4 @@
-//! Counts the live requests that each version of a comparison has failed to answer.
+//! Counts the live requests that each version of a comparison has failed to serve.
 
 use datafusion::arrow::array::AsArray;
 use datafusion::arrow::compute::cast;
@@ -11,7 +11,7 @@ use super::{Pair, QualityMeasurement, integers};
 use crate::RowsError;
 use crate::inference_log::scan::{LogField, RowGroup, for_each_batch};
 
-/// A request has failed if the version that a rollout drew did not answer it, even if another did.
+/// A request has failed if the version that a rollout assigned did not serve it, even if another did.
 pub(super) fn count<Loader>(
     measurement: &QualityMeasurement<'_>,
     Pair { versions: labels, ordinals, .. }: &Pair<Loader>,

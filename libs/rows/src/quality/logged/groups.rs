@@ -16,10 +16,11 @@ use super::reading::{QueryReader, UsualReading, VersionReader};
 use super::{NO_LABELS, Periods, add_unusable};
 use crate::{RowsError, cores};
 
-/// Most rows of the groups that the cores measure at the same time. A group with more than a core's share is measured
-/// alone, to save memory.
+/// Maximum number of rows of the groups that the cores measure at the same time. A group with more than a
+/// core's share is measured alone, to save memory.
 const ROWS_AT_ONCE_MAX: usize = 6_000_000;
-/// Most groups for the periods of segments, which keeps a report below the size limit of a message.
+/// Maximum number of groups for the periods of segments, which keeps a report below the size limit of a
+/// message.
 const SEGMENT_PERIODS_MAX: usize = 5_000;
 
 pub(super) fn add_to(
@@ -97,7 +98,7 @@ pub(super) fn add_to(
             ..Group::default()
         };
         version.measure(key, reader, &metrics, &mut group);
-        // With `missing`, one class is meant to have no labels.
+        // With `missing`, one class is expected to have no labels.
         if let (NONE, NONE, Some(Ok(reading)), None) = (period, field, &version.reading, &query.missing) {
             group.coverage_by_class = coverage_by_class(&joined, version.number, reading);
         }

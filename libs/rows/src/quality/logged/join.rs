@@ -1,4 +1,5 @@
-//! Streams the logged predictions past the labels. It counts all rows, and keeps only those with a label.
+//! Streams the logged predictions and joins them with the labels. It counts all rows, and keeps only those
+//! with a label.
 
 use std::collections::BTreeMap;
 
@@ -20,15 +21,16 @@ use crate::inference_log::reruns::Superseded;
 use crate::inference_log::scan::{LogBatch, LogField, RowGroup, for_each_batch};
 use crate::quality::score_range::{largest, reaches};
 
-/// Most counters, which bounds the size of the report too.
+/// Maximum number of counters, which bounds the size of the report too.
 const COUNTERS_MAX: usize = 50_000;
-/// Most counters if segments are counted in each period. Only the largest segments are reported that way.
+/// Maximum number of counters if segments are counted in each period. Only the largest segments are reported
+/// that way.
 const COUNTERS_BY_PERIOD_MAX: usize = 2_000_000;
 /// Memory for a labelled row while its metrics are computed, without its scores.
 const WORKING_BYTES: usize = 20;
-/// The same for a row of a comparison.
+/// The working memory for a row of a comparison.
 const COMPARING_BYTES: usize = 80;
-/// In place of a segment field: the counter is one for a predicted class.
+/// Instead of a segment field: the counter is one for a predicted class.
 pub(super) const BY_CLASS: u16 = NONE - 1;
 /// A version without a class output is counted by its highest score. The column is added to this number.
 pub(super) const FIRST_COLUMN: u16 = 2 * VALUES_MAX as u16;
@@ -71,7 +73,7 @@ pub(super) struct LabelledRow {
     pub index: u32,
 }
 
-/// The place of a row in the inference log.
+/// The position of a row in the inference log.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LogPosition {
     /// Fingerprint of the prediction id and the row in its request.
@@ -121,7 +123,7 @@ pub(super) struct JoinedRows {
     pub versions: Dictionary,
     pub classes: Dictionary,
     pub segments: Vec<Dictionary>,
-    /// By the number of the version.
+    /// Indexed by the number of the version.
     pub labelled: Vec<VersionRows>,
     /// Each row is counted once [`BY_CLASS`], and once for each segment field.
     pub counts: FastMap<GroupKey, JoinCounts>,
@@ -130,7 +132,7 @@ pub(super) struct JoinedRows {
     pub scores: FastMap<u16, Coverage>,
     /// The number of predictions that are followed by several different labels.
     pub ambiguous: u64,
-    /// By the label of the version.
+    /// Keyed by the label of the version.
     pub recent: BTreeMap<String, RecentRows>,
 }
 
@@ -151,7 +153,7 @@ pub(super) struct Join<'a> {
     /// Predictions up to this time are old enough.
     pub complete_until: i64,
     pub key: &'a [LogField],
-    /// Rows without one have their key as their unit.
+    /// Rows without a unit have their key as their unit.
     pub unit: &'a Unit,
     pub segments: Vec<LogField>,
     /// For each segment field; `None` if each of its values is a segment.

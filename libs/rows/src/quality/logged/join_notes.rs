@@ -9,7 +9,7 @@ use super::join::{BY_CLASS, FIRST_COLUMN, JoinCounts, JoinedRows};
 use super::label_times::TimeReader;
 use super::labels::LabelIndex;
 
-/// If more than one in this many labels of predicted keys comes at the wrong time, the report says so.
+/// If more than one in this many labels of predicted keys arrives at the wrong time, the report has a note.
 const WRONG_TIME_AMONG: u64 = 10;
 
 pub(super) fn build(
@@ -91,7 +91,8 @@ pub(super) fn build(
     notes
 }
 
-/// One note for each version whose answers decide which predictions get a label. With `missing` they are meant to.
+/// One note for each version whose outputs decide which predictions get a label. With `missing` that is
+/// expected.
 pub(super) fn uneven_coverage(joined: &JoinedRows) -> Vec<String> {
     let mut by_class = BTreeMap::<(u16, u16), JoinCounts>::new();
     for (key, count) in &joined.counts {

@@ -36,7 +36,7 @@ impl KeyField {
         fingerprints(types, rows, self.is_numeric(), |key| key.fingerprint())
     }
 
-    /// Like [`Self::plain`], but a hash gets the fingerprint of the labels' value that it stands for.
+    /// Like [`Self::plain`], but a hash gets the fingerprint of the labels' value that it represents.
     pub(super) fn logged(
         &self,
         types: &[ArrayRef],

@@ -1,7 +1,7 @@
 //! Reduces join keys to 64-bit fingerprints that do not depend on a key's type: `17`, `17.0` and `'17'` are equal.
 //!
-//! Different whole numbers never share a fingerprint. For texts, the chance that any of 10 million predictions gets
-//! one of 1 million labels by a collision is about one in two million.
+//! Different integers never share a fingerprint. For strings, the chance that any of 10 million predictions
+//! gets one of 1 million labels by a collision is about one in two million.
 
 use std::collections::HashMap;
 use std::fmt::Write;
@@ -45,7 +45,7 @@ pub(super) fn with_row(request: u64, row: i64) -> u64 {
     mix(mix(request) ^ 0x5555_5555_5555_5555).wrapping_add(row.cast_unsigned())
 }
 
-/// Adds a further field to the fingerprints of a key. A row that lacks any of the fields has no key.
+/// Adds a further field to the fingerprints of a key. If any of the fields is missing, the row has no key.
 pub(super) fn combined(keys: Option<Vec<Option<u64>>>, field: Vec<Option<u64>>) -> Vec<Option<u64>> {
     let Some(keys) = keys else { return field };
     keys.into_iter().zip(field).map(|(key, field)| Some(with_row(key?, field?.cast_signed()))).collect()

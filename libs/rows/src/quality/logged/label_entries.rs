@@ -1,4 +1,4 @@
-//! Finds the label of a prediction by its key and time, and keeps track of what became of each label.
+//! Finds the label of a prediction by its key and time, and tracks the outcome for each label.
 
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
@@ -103,7 +103,7 @@ impl LabelEntries {
         self.by_key.contains_key(&key)
     }
 
-    /// Whether labels have the key, and [`Self::find`] was never asked for it.
+    /// Whether labels have the key, and [`Self::find`] was never called with it.
     pub(super) fn is_unknown(&self, key: u64) -> bool {
         self.for_key(key).first().is_some_and(|first| !first.is_predicted.load(Relaxed))
     }
@@ -113,7 +113,7 @@ impl LabelEntries {
         let entries = self.for_key(key);
         let Some(oldest) = entries.first() else { return LabelMatch::Nothing };
         let Range { start, end } = self.following(entries, predicted_at);
-        // Reading first keeps the cores from taking a frequent key's memory from each other.
+        // Reading before writing avoids cache line contention on a frequent key.
         if !oldest.is_predicted.load(Relaxed) {
             oldest.is_predicted.store(true, Relaxed);
         }
@@ -139,7 +139,7 @@ impl LabelEntries {
         start..entries.partition_point(|entry| entry.time <= predicted_at.saturating_add(after))
     }
 
-    /// Adds what became of each label to the counts. All predictions must have been looked for.
+    /// Adds the outcome for each label to the counts. All predictions must have been looked up.
     pub(super) fn count(&self, counts: &mut LabelCounts) {
         for of_key in self.entries.chunk_by(|one, other| one.key == other.key) {
             if !of_key[0].is_predicted.load(Relaxed) {

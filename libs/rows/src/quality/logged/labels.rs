@@ -36,7 +36,7 @@ pub(super) enum Value {
 }
 
 impl Value {
-    /// A text is kept twice: as a value, and in the index of texts.
+    /// A text is kept twice: as a value, and in the index of strings.
     fn text_bytes(&self) -> usize {
         match self {
             Self::Number(_) => 0,
@@ -63,7 +63,7 @@ pub(super) struct JoinRules {
     pub times: Range<i64>,
     /// Longest time from a prediction to its label, in microseconds.
     pub after: i64,
-    /// Texts that are labels even if they are words for a missing value.
+    /// Strings that are labels even if they are words for a missing value.
     pub classes: Vec<String>,
 }
 
@@ -72,7 +72,7 @@ pub(super) struct LabelIndex {
     pub rules: JoinRules,
     pub values: Vec<Value>,
     pub notes: Vec<String>,
-    /// The labels say which row of a request they are for.
+    /// The labels specify which row of a request they are for.
     pub has_rows: bool,
     pub key_fields: Vec<KeyField>,
     /// `None` if the labels have no time.
@@ -199,7 +199,7 @@ impl LabelIndex {
         Ok(labels.indexed(None))
     }
 
-    /// Returns the index of the value; `None` if the text stands for no label.
+    /// Returns the index of the value; `None` if the text means a missing label.
     pub(super) fn intern(&mut self, text: &str) -> Option<u32> {
         if let Some(index) = self.by_text.get(text) {
             return Some(*index);
@@ -267,7 +267,7 @@ impl LabelIndex {
         let rows = rows.map(integers).transpose()?;
         let before = self.unsorted.len();
         let JoinRules { times: predicted, after, .. } = &self.rules;
-        // A date lasts longer than 24 hours when the clocks are put back.
+        // A day is longer than 24 hours when the clocks are put back.
         let useful = predicted.start.saturating_sub(2 * DAY_US)..predicted.end.saturating_add(*after);
         for (index, (key, value)) in keys.into_iter().zip(values).enumerate() {
             let Some(value) = *value else { continue };
@@ -315,7 +315,7 @@ impl LabelIndex {
         UnusableLabels::new(usable, &[causes, &own].concat())
     }
 
-    /// What became of the labels in the join.
+    /// The numbers of labels by their outcome in the join.
     pub(super) fn counts(&self) -> LabelCounts {
         let mut counts = self.counts;
         self.entries.count(&mut counts);

@@ -1,7 +1,7 @@
 //! Measures a ranker by the lists that it has returned. An item that was not shown has no label.
 //!
-//! Clicks follow the position, so a replay or a shadow favours the version that was served. Only requests that a rollout
-//! has drawn compare two rankers, each on its own.
+//! Clicks follow the position, so a replay or a shadow favours the version that was served. Only requests
+//! that a rollout has assigned can compare two rankers, each on its own requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +36,7 @@ struct Request {
     time: i64,
     version: u16,
     epoch: u64,
-    /// The ordinal of the version that a rollout has drawn.
+    /// The ordinal of the version that a rollout has assigned.
     drawn: Option<u64>,
     has_failed: bool,
     unit: u64,
@@ -47,7 +47,7 @@ struct Request {
     items: Vec<(i64, Option<u32>)>,
     has_own_label: bool,
     has_conflict: bool,
-    /// `None` if an item has no label, or one that is no gain.
+    /// `None` if an item has no label, or one that is not a valid gain.
     scores: Option<ListScores>,
 }
 
@@ -129,8 +129,8 @@ fn gain(label: &Value) -> Option<f64> {
     }
 }
 
-/// Reads the ranked requests with their returned items, and the drawn requests that have failed. Any row stands for its
-/// request, because the others may have been erased.
+/// Reads the ranked requests with their returned items, and the assigned requests that have failed. Any row
+/// represents its request, because the others may have been erased.
 fn read(
     measurement: &QualityMeasurement<'_>,
     join: &Join<'_>,
@@ -234,7 +234,7 @@ fn add(
     join.budget.take((all.by_id.len() + all.pending.len() - known) * REQUEST_BYTES + rows.len() * ITEM_BYTES)
 }
 
-/// Each version on the requests that it has answered.
+/// Measures each version on the requests that it has served.
 fn by_group(join: &Join<'_>, read: &Requests, requests: &[Request]) -> Result<Vec<Group>, RowsError> {
     let query = join.query;
     let mut members = BTreeMap::<_, Vec<&Request>>::new();
@@ -292,7 +292,7 @@ fn measured(requests: &[&Request]) -> (u64, MetricValues) {
     (scores.len() as u64, lists::metrics(&scores, &Units::new(units.into_iter())))
 }
 
-/// A drawn request counts for its version even if that has not answered it.
+/// An assigned request counts for its version even if that version has not served it.
 fn compare<Loader>(
     Pair { versions, ordinals, .. }: &Pair<Loader>,
     read: &Requests,

@@ -67,7 +67,7 @@ pub type HashFunction = Box<dyn Fn(&[u8]) -> String + Send + Sync>;
 pub struct OutputNames {
     pub is_label: fn(&str) -> bool,
     pub is_probability: fn(&str) -> bool,
-    /// Takes whether the output has columns too. The lowest is the most likely score.
+    /// Ranks an output by its name and by whether it has columns. The lowest rank is the most likely score.
     pub score_rank: fn(&str, bool) -> u8,
 }
 
@@ -75,7 +75,7 @@ pub struct OutputNames {
 pub struct QualityMeasurement<'a> {
     pub query: &'a QualityQuery,
     pub recording: &'a LoggedTables,
-    /// The files of the recording.
+    /// The files of the inference log.
     pub log: LogFiles,
     pub hash: HashFunction,
     /// Whether `capture` drops or hashes the field with this name.
@@ -88,9 +88,9 @@ pub struct QualityMeasurement<'a> {
 /// The result of a request's traffic split.
 #[derive(Debug, Clone, Copy)]
 pub struct Draw {
-    /// All requests with the same routing key have the same one.
+    /// All requests with the same routing key have the same bucket.
     pub bucket: u32,
-    /// The ordinal of the version, if a rollout has drawn it.
+    /// The ordinal of the version, if a rollout has assigned it.
     pub ordinal: Option<u64>,
 }
 

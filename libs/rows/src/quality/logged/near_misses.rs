@@ -14,7 +14,7 @@ use super::labels::LabelIndex;
 use crate::RowsError;
 use crate::inference_log::scan::{LogField, RowGroup, for_each_batch};
 
-/// Most unknown keys that are tried again.
+/// Maximum number of unknown keys that are tried again.
 const KEYS_MAX: usize = 100_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,7 +26,7 @@ enum Cause {
 }
 
 impl Cause {
-    /// The two texts must have the same [`loose`] fingerprint. `None` if they are the same key.
+    /// The two strings must have the same [`loose`] fingerprint. `None` if they are the same key.
     fn new(one: &str, other: &str, is_numeric: bool) -> Option<Self> {
         if JoinKey::from_text(one.as_bytes(), is_numeric) == JoinKey::from_text(other.as_bytes(), is_numeric)
         {
@@ -73,7 +73,7 @@ fn loose(texts: &[&str]) -> u64 {
     })
 }
 
-/// The fields of a batch of keys as texts. Each field has one array for each of its types.
+/// The fields of a batch of keys as strings. Each field has one array for each of its types.
 struct KeyTexts(Vec<Vec<ArrayRef>>);
 
 impl KeyTexts {

@@ -19,7 +19,7 @@ use crate::quality::single_score::ScoresByClass;
 pub(super) struct ChosenOutputs {
     scores: Vec<String>,
     classes: Vec<String>,
-    /// Nothing says which of the first two `scores` is right.
+    /// It is unknown which of the first two `scores` is right.
     is_score_guessed: bool,
     /// The column of the score that the query names, from 0.
     pub column: Option<usize>,
@@ -101,7 +101,7 @@ impl ChosenOutputs {
         Ok(chosen)
     }
 
-    /// Names the outputs that were chosen although neither the query nor their names say what they are.
+    /// Names the outputs that were chosen although neither the query nor their names identify them.
     pub(super) fn guesses(&self, query: &QualityQuery, names: OutputNames) -> Vec<String> {
         let mut notes = Vec::new();
         if self.is_score_guessed {

@@ -1,5 +1,5 @@
-//! Says how many of the items that one ranker has returned the other would have returned too. Its scores come from its
-//! shadow, or else from a replay.
+//! Measures how many of the items that one ranker has returned the other would have returned too. Its scores
+//! come from its shadow, or else from a replay.
 
 use std::collections::BTreeMap;
 
@@ -19,18 +19,18 @@ use crate::inference_log::replay::ChosenRow;
 use crate::inference_log::scan::{LogField, RowGroup, for_each_batch};
 use crate::quality::plain;
 
-/// Only so many of the newest candidates are scored again.
+/// Only this many of the newest candidates are scored again.
 const CANDIDATES_MAX: usize = 20_000;
 
 struct Candidate {
     row: i64,
     rank: i64,
     place: ChosenRow,
-    /// That of the other version.
+    /// The other version's score.
     score: Option<f64>,
 }
 
-/// By time and prediction id.
+/// Keyed by time and prediction id.
 type Requests = BTreeMap<(i64, String), Vec<Candidate>>;
 
 pub(super) async fn note(
@@ -99,7 +99,7 @@ fn newest(
     groups: &[RowGroup],
 ) -> Result<Requests, RowsError> {
     let fields = ["time", "decision", "row", "rank", "version"].map(LogField::column);
-    // With the number of candidates, and the time before which requests have been dropped.
+    // Holds the requests, the number of candidates, and the time before which requests have been dropped.
     let kept = Mutex::new((Requests::new(), 0, measurement.query.from_us));
     for_each_batch(groups, &fields, |group, batch| {
         let Some([times, decisions, rows, ranks, versions]) = batch

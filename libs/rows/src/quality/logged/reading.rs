@@ -17,7 +17,7 @@ use crate::quality::score_range::{ScoreRange, largest, reaches};
 use crate::quality::single_score::contradiction;
 use crate::quality::{EQUAL_NUMBERS, have_equal_numbers, plain};
 
-/// Most classes that a message names.
+/// Maximum number of classes that a message names.
 const NAMED_MAX: usize = 5;
 
 /// Everything about the query and the labels that is the same for all versions.
@@ -29,7 +29,7 @@ pub(super) struct QueryReader<'a> {
     values: &'a [Value],
     /// The name of each predicted class, by its number.
     classes: Vec<String>,
-    /// The same, as the model has written them.
+    /// The same class names, as the model has written them.
     written_classes: Vec<String>,
     /// The different labels of the joined rows, the most frequent first; `None` if there are too many for classes.
     labels: Option<Vec<String>>,
@@ -44,7 +44,7 @@ enum Score {
     Column(usize),
     /// The second of two logits minus the first, or the other way round for column 0.
     Difference(usize),
-    /// This number minus the only score, which stands for the negative class.
+    /// This number minus the only score, which represents the negative class.
     Complement(f64),
 }
 
@@ -67,8 +67,9 @@ enum Predicted {
     Largest,
 }
 
-/// What the scores mean, as one version's predictions show it. Callers read the scores of every version in the same way,
-/// so a version that turns them round, reorders them or changes their scale is not given a reading of its own.
+/// The meaning of the scores, inferred from one version's predictions. Callers read the scores of every
+/// version in the same way, so a version that inverts, reorders or rescales them does not get its own
+/// interpretation.
 pub(super) struct UsualReading {
     version: String,
     score_name: String,
@@ -177,8 +178,8 @@ impl<'a> QueryReader<'a> {
         }
     }
 
-    /// Fails if the labels do not fit the outputs. The message says which setting helps. `usual` is the reading of the
-    /// version that this one is measured beside.
+    /// Fails if the labels do not fit the outputs. The message names the setting that helps. `usual` is the
+    /// reading of the version that this one is compared with.
     pub(super) fn reading(
         &self,
         version: &str,
@@ -574,18 +575,18 @@ impl<'a> QueryReader<'a> {
     }
 }
 
-/// The facts about one classifier from which its reading follows.
+/// The facts about one classifier from which the interpretation of its outputs follows.
 struct Version<'a> {
     predictions: &'a Predictions,
     /// The name of each predicted class, by its number.
     predicted: &'a [String],
-    /// Its score is one element of a matrix, whose class is known.
+    /// The version's score is one element of a matrix, whose class is known.
     is_picked: bool,
-    /// It has an output with the predicted class.
+    /// The version has an output with the predicted class.
     has_classes: bool,
-    /// It has more than two classes.
+    /// The version has more than two classes.
     has_many: bool,
-    /// Its scores are probabilities, or its callers take them for such.
+    /// The version's scores are probabilities, or its callers treat them as such.
     is_cut_at_half: bool,
     model: ModelClasses,
     /// The reader's labels in the model's spelling.

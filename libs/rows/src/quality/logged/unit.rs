@@ -14,18 +14,18 @@ use super::{Draw, QualityMeasurement};
 use crate::RowsError;
 use crate::inference_log::scan::{LogField, RowGroup, for_each_batch};
 
-/// The choice rests on so many rows, or on more if they have few routing keys.
+/// The choice is based on this many rows, or on more if they have few routing keys.
 const SAMPLE_ROWS: usize = 50_000;
 /// Number of buckets of a traffic split.
 const BUCKETS: f64 = 1e6;
 
 pub(super) enum Unit {
     Field(LogField),
-    /// The routing key is not logged, and the bucket in the prediction id stands for it.
+    /// The routing key is not logged, and the bucket in the prediction id substitutes for it.
     Bucket(fn(&str) -> Option<Draw>),
     /// The key of the labels.
     JoinKey,
-    /// The same, because so few routing keys stand for something like regions.
+    /// Also the key of the labels, because so few routing keys represent something like regions.
     FewKeys(usize),
 }
 

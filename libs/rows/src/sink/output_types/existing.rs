@@ -24,7 +24,7 @@ pub(super) struct ExistingColumns {
     pub types: Columns,
     /// The partition columns of a Delta table, or those in the path of a folder.
     pub partitions: Vec<String>,
-    /// The columns that are not added if the rows lack them.
+    /// The columns that are not added if the rows do not have them.
     pub required: Vec<String>,
     /// The columns whose types differ among the earlier folders.
     pub disputed: Vec<String>,
@@ -33,7 +33,7 @@ pub(super) struct ExistingColumns {
 }
 
 impl ExistingColumns {
-    /// Without the folders of other dates. The target must be resolved.
+    /// Ignores the folders of other dates. The target must be resolved.
     pub(super) async fn read(target: &SinkTarget) -> Result<Self, RowsError> {
         match (&target.destination, target.format) {
             (Destination::Table(table), _) => {

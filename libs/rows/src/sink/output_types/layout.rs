@@ -28,7 +28,7 @@ pub struct OutputLayout {
     schema: SchemaRef,
     /// One for each column of the schema; empty if the rows fit as they are.
     origins: Vec<Origin>,
-    /// About outputs that differ from those in earlier folders.
+    /// Warnings about outputs that differ from those in earlier folders.
     pub warnings: Vec<Reason>,
 }
 
@@ -110,7 +110,7 @@ impl OutputLayout {
 
 fn output(types: &OutputTypes, rows: &Schema, index: usize) -> (FieldRef, Origin) {
     let mut field = Arc::clone(&rows.fields()[index]);
-    // An output keeps its column on a day that lacks the input column with its name.
+    // An output keeps its column on a day that does not have the input column with its name.
     let prefixed = format!("{OUTPUT_PREFIX}{}", field.name());
     // Outputs follow the kept columns, so an earlier column with the prefix was an input.
     let is_output = types.existing.get_index_of(&prefixed) > types.existing.get_index_of(field.name());

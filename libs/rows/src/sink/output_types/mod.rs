@@ -1,5 +1,5 @@
-//! One rule types an output column: the destination's type, else the source table's, else the file's. It concerns only the
-//! output, so the model and `where` see the types of the files.
+//! Determines the type of each output column: the destination's type, else the source table's, else the
+//! file's. It concerns only the output, so the model and `where` see the types of the files.
 
 mod choice;
 mod existing;
@@ -70,11 +70,11 @@ pub struct OutputTypes {
     kind: Kind,
     /// The columns of the destination.
     existing: Columns,
-    /// Those that are null if the rows lack them.
+    /// The columns that are null if the rows do not have them.
     optional: BTreeSet<String>,
     /// The kept columns that change their type.
     conversions: BTreeMap<String, Conversion>,
-    /// The input columns that a table lacks.
+    /// The input columns that a table does not have.
     left_out: BTreeSet<String>,
     /// Whether the user has named the kept columns. Otherwise their names may be values of a file without a header.
     are_named: bool,
@@ -102,7 +102,7 @@ impl Conversion {
 }
 
 impl OutputTypes {
-    /// Only adjusts the float widths of outputs, as nodes do that know no types in a plan.
+    /// Only adjusts the float widths of outputs, like older nodes that ignore the types in a plan.
     pub async fn float_widths(target: &SinkTarget) -> Result<Self, RowsError> {
         let Destination::Folder(name) = &target.destination else { return Ok(Self::default()) };
         let ExistingColumns { kind, types, .. } = ExistingColumns::read(target).await?;

@@ -1,4 +1,4 @@
-//! Cuts a CSV text into blocks of whole records, which can be read at the same time.
+//! Splits a CSV text into blocks of complete records, which can be read at the same time.
 
 use std::io::{self, ErrorKind, Read};
 
@@ -11,7 +11,7 @@ use super::rewritten::Rewritten;
 use crate::RowsError;
 
 const BLOCK_BYTES: usize = 1 << 20;
-/// Smallest last block. The last row of a table can be told only together with the notes below it.
+/// Smallest last block. The last row of a table can be identified only together with the notes below it.
 const END_BYTES: usize = 64 << 10;
 /// Largest size of a row. Without a limit, a quote that is never closed would load the rest of the file into
 /// memory.
@@ -28,9 +28,9 @@ pub(in crate::source) struct Block {
 pub(in crate::source) struct CsvBlocks {
     source: ByteSource,
     delimiter: u8,
-    /// If not, quotes are part of the texts.
+    /// If false, quotes are part of the strings.
     has_quotes: bool,
-    /// Text behind the newest block.
+    /// Text after the newest block.
     rest: Vec<u8>,
     /// Line in which `rest` begins.
     line: u64,
@@ -76,7 +76,7 @@ impl CsvBlocks {
         }
     }
 
-    /// End of the last record that is whole; `None` if the first one goes on behind the text.
+    /// End of the last complete record; `None` if the first one continues past the end of the text.
     fn end_of_records(&self, text: &[u8]) -> Result<Option<usize>, RowsError> {
         let mut end = memrchr2(b'\n', b'\r', text).map_or(0, |place| place + 1);
         while end > 0 {

@@ -19,7 +19,7 @@ pub(super) struct MarkEvidence {
     commas: usize,
     /// The first value that fits both marks, with another result.
     pub ambiguous: Option<String>,
-    /// Some numbers have neither a point nor a comma. Beside `12.500`, that suggests a thousands separator.
+    /// Some numbers have neither a point nor a comma. Next to `12.500`, that suggests a thousands separator.
     has_bare_numbers: bool,
     is_numeric: bool,
 }
@@ -55,7 +55,7 @@ impl MarkEvidence {
         (self.points + self.commas > 0).then_some(if self.commas > self.points { Comma } else { Point })
     }
 
-    /// `stated` is the user's choice. It gives way only if the column has nothing but the other mark.
+    /// `stated` is the user's choice. It is overridden only if the column has nothing but the other mark.
     /// `file_marks` are those of all columns. `delimiter` is `None` if the file has none.
     pub(super) fn format(
         &self,

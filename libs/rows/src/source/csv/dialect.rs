@@ -28,7 +28,7 @@ pub(in crate::source) struct CsvDialect {
     pub columns: Vec<CsvColumn>,
     /// The decimal marks that the columns prove.
     pub marks: BTreeSet<DecimalMark>,
-    /// Tells the user which lines are not rows, and which assumptions were made.
+    /// Reports which lines are not rows, and which assumptions were made.
     pub notes: Vec<String>,
 }
 
@@ -38,7 +38,7 @@ pub(in crate::source) struct CsvColumn {
     pub name: String,
     pub kind: ColumnType,
     pub format: NumberFormat,
-    /// A number that fits both decimal marks, if no other value of the column shows which is meant.
+    /// A number that fits both decimal marks, if no other value of the column shows which applies.
     pub ambiguous: Option<String>,
     pub has_values: bool,
     pub traits: Traits,
@@ -79,7 +79,7 @@ impl CsvDialect {
             notes.extend(assumption(&column, delimiter));
             columns.push(column);
         }
-        // Row names are no feature, even if they are numbers.
+        // Row names are not a feature, even if they are numbers.
         if let Some(column) = columns.first_mut()
             && preamble.has_row_names
         {
@@ -129,7 +129,7 @@ fn layout(lines: &str, said: &CsvForm) -> Result<CsvLayout, String> {
     let layout = CsvLayout::new(lines, delimiter, style).ok_or(NO_ROWS)?;
     let is_doubtful = said.quotes.is_none() && !style.has_backslashes;
     if is_doubtful && lone_quotes::are_in(lines, layout.delimiter) {
-        // If quotes are part of the texts, all rows have the same width once quotes are read as plain
+        // If quotes are part of the strings, all rows have the same width once quotes are read as plain
         // characters.
         let plain = CsvLayout::new(lines, delimiter, Style { has_quotes: false, ..style });
         return Ok(plain.filter(CsvLayout::is_even).unwrap_or(layout));
@@ -143,8 +143,8 @@ fn has_quoted_names_between_spaces(lines: &str) -> bool {
     names.is_some_and(|names| names.contains("\" \"") && names.split("\" \"").all(|name| !name.contains('"')))
 }
 
-/// `further` holds values from other parts of the file. They may show that whole numbers have fractions or
-/// leading zeros.
+/// `further` holds values from other parts of the file. They may show that integers have fractions or leading
+/// zeros.
 fn column(
     name: String,
     values: &[&str],
@@ -186,7 +186,7 @@ fn column(
 }
 
 /// The first value that is not a number in a column of numbers; empty if the column has no values. `None` for
-/// a column of texts, such as postcodes.
+/// a column of strings, such as postcodes.
 fn odd_value<'a>(values: impl Iterator<Item = &'a str>, format: NumberFormat) -> Option<String> {
     let mut has_numbers = false;
     let mut odd = None;
@@ -206,7 +206,7 @@ fn odd_value<'a>(values: impl Iterator<Item = &'a str>, format: NumberFormat) ->
     }
 }
 
-/// Whether the record is a total, which is not a row if it stands at the end of the table.
+/// Whether the record is a total, which is not a row if it is at the end of the table.
 pub(super) fn is_total<'a>(mut record: impl Iterator<Item = &'a str>) -> bool {
     let first = record.find(|cell| !cell.trim().is_empty()).unwrap_or_default();
     let first = first.trim().trim_end_matches(':');

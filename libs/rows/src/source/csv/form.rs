@@ -1,4 +1,4 @@
-//! The options of `--csv`: the user states the form of the files instead of leaving it to be recognised.
+//! The options of `--csv`: the user states the format of the files instead of relying on detection.
 
 use encoding_rs::Encoding;
 
@@ -9,7 +9,7 @@ const KNOWN: &str = "delimiter, decimal, names, quotes, encoding, missing and sh
 /// The delimiter of a file with one text on each line. No text contains it.
 pub(in crate::source) const NO_DELIMITER: u8 = 0;
 
-/// Form of CSV files. A field that is not set is recognised from the file.
+/// Format of CSV files. A field that is not set is recognised from the file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CsvForm {
     pub(in crate::source) delimiter: Option<u8>,

@@ -7,7 +7,7 @@ use crate::number_format::{DecimalMark, any_number};
 
 /// Numbers in this range may be column names: years.
 const YEARS: RangeInclusive<f64> = 1800.0..=2200.0;
-/// A line such as `0,1,2` is taken for names if a row would have these values less often than this.
+/// A line such as `0,1,2` is treated as names if a row would have these values less often than this.
 const COINCIDENCE_MAX: f64 = 0.01;
 /// The number of rows from which it is clear that a line is one of them.
 const ROWS_MIN: usize = 3;
@@ -18,14 +18,14 @@ const UNITS: &str = "mg g kg t lb lbs oz nm um mm cm m km in ft mi m2 m3 ha ml l
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LineKind {
-    /// Column names, because words stand above columns of numbers.
+    /// Column names, because words are above columns of numbers.
     Labels,
     /// Column names that are numbers, such as `0,1,2` or years.
     NumericLabels,
     /// Words above columns of words, which are column names by convention.
     Words,
     Values,
-    /// The file does not tell whether these are names or values.
+    /// It is ambiguous whether these are names or values.
     Unclear,
 }
 
@@ -67,7 +67,7 @@ impl Cell<'_> {
         self.number.is_none() && !is_no_value
     }
 
-    /// Whether a whole number stands above numbers that all have a fraction.
+    /// Whether an integer is above numbers that all have a fraction.
     fn is_above_fractions(&self) -> bool {
         let numbers = || self.below.iter().filter(|value| any_number(value).is_some());
         is_whole(self.text)

@@ -49,7 +49,7 @@ impl CsvLayout {
         let candidates: &[u8] = stated.as_ref().map_or(&DELIMITERS, std::slice::from_ref);
         let layouts =
             candidates.iter().filter_map(|delimiter| layout(lines, *delimiter, style, stated.is_some()));
-        // The last of equal elements is the maximum, and the first delimiter is to win.
+        // The last of equal elements is the maximum, and the first delimiter must win.
         layouts.rev().max_by_key(|layout| layout.fit)
     }
 
@@ -106,7 +106,7 @@ pub(super) fn trim_delimiter(name: &mut String) {
     }
 }
 
-/// Whether the cell stands for no value, in a column of numbers.
+/// Whether the cell is a missing value, in a column of numbers.
 pub(super) fn is_gap(cell: &str) -> bool {
     is_missing(cell) || is_missing_number(cell)
 }
@@ -159,7 +159,7 @@ fn layout(lines: &str, delimiter: u8, style: Style, is_stated: bool) -> Option<C
     let is_regular = others * 9 <= fitting.len() + headers;
     let has_numbers = || fitting.len() + headers > others && has_number_column(&fitting, width);
     let fit = if width > 1 && !are_sentences && (is_regular || has_numbers()) {
-        // Notes may stand below a table.
+        // Notes may be below a table.
         let interruptions = others - rows.iter().rev().take_while(|record| !fits(record)).count();
         let lines = headers + fitting.iter().filter(|row| is_cleanly_split(row, delimiter)).count();
         let cells = above.iter().filter(|line| line.len() > 1).chain(fitting.iter().copied()).flatten();
@@ -199,7 +199,7 @@ fn has_number_column(rows: &[&Record], width: usize) -> bool {
     (0..width).any(|place| below.iter().all(|row| any_number(&row[place]).is_some()))
 }
 
-/// Whether the line is no phrase, and has no quotes that would enclose a value with another delimiter.
+/// Whether the line is not a phrase, and has no quotes that would enclose a value with another delimiter.
 fn is_cleanly_split(line: &[String], delimiter: u8) -> bool {
     let is_other = |byte: u8| byte != delimiter && DELIMITERS.contains(&byte);
     let is_edge =

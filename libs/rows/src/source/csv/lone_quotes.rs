@@ -15,20 +15,20 @@ pub(super) struct End {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     Outside,
-    /// `line` is where the quotes began. `has_crossed`: a delimiter or a line end has followed since.
+    /// `line` is where the quotes started. `has_crossed`: a delimiter or a line end has followed since.
     InQuotes {
         line: u64,
         has_crossed: bool,
     },
-    /// After a quote. The next byte tells whether it has closed the text.
+    /// After a quote. The next byte shows whether it has closed the text.
     AtQuote {
         line: u64,
         has_crossed: bool,
     },
 }
 
-/// Follows the quotes of a text that begins with a record, in line `line`. The error is the line of a quote that
-/// encloses more than one value, and whose pair stands in the middle of a text.
+/// Follows the quotes of a text that begins with a record, in line `line`. The error is the line of a quote
+/// that encloses more than one value, and whose closing quote is in the middle of a text.
 pub(super) fn follow(text: &[u8], delimiter: u8, mut line: u64) -> Result<End, u64> {
     let mut state = State::Outside;
     let mut begin = 0;

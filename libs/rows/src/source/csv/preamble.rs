@@ -1,4 +1,4 @@
-//! Tells apart the lines above the first row of a table: titles, the header and a row of units.
+//! Classifies the lines above the first row of a table: titles, the header and a row of units.
 
 use std::collections::HashSet;
 
@@ -18,7 +18,7 @@ pub(super) struct Preamble {
     pub names: Record,
     /// The index of the first row among the records.
     pub first_row: usize,
-    /// Tells the user which lines are not rows.
+    /// Reports which lines are not rows.
     pub notes: Vec<String>,
     /// The first column has no name in the header, and holds the names of the rows, as R writes them.
     pub has_row_names: bool,
@@ -72,7 +72,7 @@ impl<'a> Candidate<'a> {
             && self.names.iter().filter(|name| !name.trim().is_empty()).count() * 2 <= self.names.len()
     }
 
-    /// A phrase is taken for a header only if it has the width of the rows, and reads like names.
+    /// A phrase is treated as a header only if it has the width of the rows, and reads like names.
     fn is_title(&self, has_names: Option<bool>) -> bool {
         let is_wordy =
             has_names != Some(true) && self.line[1..].iter().any(|cell| cell.split_whitespace().count() > 2);
@@ -122,7 +122,7 @@ pub(super) fn find(
         let is_word_above_table =
             candidate.is_short && candidate.columns == 2 && !has_row_names(records, index, 2, width);
         if is_incomplete || is_word_above_table || (candidate.is_ragged && is_header != Some(true)) {
-            // In a file without a header, this may be a row that lacks values.
+            // In a file without a header, this may be a row with some values missing.
             let has_number = candidate.line.iter().any(|cell| any_number(cell).is_some());
             if has_number && kind.is_header() != Some(true) {
                 first_row.get_or_insert(candidate);

@@ -15,10 +15,10 @@ use crate::quarantine::RowWarnings;
 
 /// The columns to read, and how to treat each row.
 pub(in crate::source) struct ColumnSelection {
-    /// Indexes of the columns in the order asked for; `None` if the file lacks the column.
+    /// Indexes of the columns in the requested order; `None` if the file does not have the column.
     pub places: Vec<Option<usize>>,
-    /// A row with fewer values is rejected. Columns beyond this width do not feed the model, so a row may
-    /// lack them.
+    /// A row with fewer values is rejected. Columns beyond this width do not feed the model, so a row may be
+    /// missing them.
     pub width_min: usize,
     /// Words for a missing value.
     pub missing: Vec<String>,
@@ -53,7 +53,7 @@ impl<'a> CsvReader<'a> {
         reader
     }
 
-    /// Reads the next record, and returns its line; `None` at the end of the block. Empty lines are no
+    /// Reads the next record, and returns its line; `None` at the end of the block. Empty lines are not
     /// records.
     fn read_record(&mut self) -> Option<u64> {
         let text = &self.block.text;
@@ -126,7 +126,7 @@ impl RowReader for CsvReader<'_> {
                 continue;
             }
             if is_full {
-                // This row is the first of the next ones.
+                // This row starts the next batch.
                 total = None;
                 self.next = before;
                 break;

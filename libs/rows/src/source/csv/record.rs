@@ -1,4 +1,4 @@
-//! Takes one record out of a CSV text, and its values apart.
+//! Reads one record from a CSV text, and splits it into values.
 
 use memchr::{memchr, memchr_iter, memchr2, memchr3};
 
@@ -46,12 +46,12 @@ impl RecordBuffer {
                     if text.get(place) != Some(&b'"') {
                         break;
                     }
-                    // Two quotes stand for one.
+                    // Two quotes represent one.
                     self.text.push(b'"');
                     place += 1;
                 }
             }
-            // Text behind the closing quote belongs to the value.
+            // Text after the closing quote belongs to the value.
             let end = memchr3(delimiter, b'\n', b'\r', &text[place..]).map_or(text.len(), |end| place + end);
             self.text.extend_from_slice(&text[place..end]);
             self.ends.push(self.text.len());
@@ -63,7 +63,7 @@ impl RecordBuffer {
         }
     }
 
-    /// `None` if the record is no UTF-8.
+    /// `None` if the record is not UTF-8.
     pub(super) fn values(&self) -> Option<RecordValues<'_>> {
         Some(RecordValues { text: str::from_utf8(&self.text).ok()?, ends: &self.ends })
     }

@@ -8,7 +8,7 @@ const CHUNK_BYTES: u64 = 64 << 10;
 /// How a file separates its values, besides the delimiter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::source) struct Style {
-    /// Quotes enclose texts.
+    /// Quotes enclose strings.
     pub has_quotes: bool,
     /// A space follows each delimiter and is not part of the value.
     pub is_spaced: bool,

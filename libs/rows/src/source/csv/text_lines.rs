@@ -12,7 +12,8 @@ use crate::typing::ColumnType;
 const LINES_LOOKED_AT: usize = 200;
 
 impl CsvDialect {
-    /// Returns the dialect of such a file, if `--csv delimiter=none` asks for it or a `.txt` file has sentences.
+    /// Returns the dialect of such a file, if `--csv delimiter=none` requests it or a `.txt` file has
+    /// sentences.
     pub(in crate::source) fn from_text_lines(lines: &str, name: &str, form: &CsvForm) -> Option<Self> {
         let is_txt = name.trim_end_matches(".gz").trim_end_matches(".zst").ends_with(".txt");
         let is_recognised =

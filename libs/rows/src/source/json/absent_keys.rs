@@ -1,4 +1,5 @@
-//! Tells the keys that a line of JSON leaves out from those that are null, which Arrow's reader does not.
+//! Distinguishes the keys that a line of JSON leaves out from those that are null, which Arrow's reader does
+//! not.
 
 use std::borrow::Cow;
 use std::collections::HashMap;

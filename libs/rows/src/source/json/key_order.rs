@@ -1,4 +1,4 @@
-//! Finds a column order for JSON objects that may lack fields: an order that agrees with every row.
+//! Finds a column order for JSON objects that may be missing fields: an order that agrees with every row.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -43,7 +43,7 @@ pub(in crate::source) fn from_rows<'a, Names: Iterator<Item = &'a str>>(
             }
         }
     }
-    // These columns stand in contradictory orders in different rows. Any order will do.
+    // These columns appear in contradictory orders in different rows. Any order will do.
     let certain = order.len();
     order.extend((0..names.len()).filter(|name| before[*name] > 0));
     let is_open = |place: usize| {

@@ -9,12 +9,12 @@ use memchr::memchr2;
 use crate::source::text::columns::TextColumn;
 use crate::source::text::opened::ByteSource;
 
-/// Objects that use identifiers as keys have no end of new ones.
+/// Objects that use identifiers as keys have an unbounded number of keys.
 const PATHS_MAX: usize = 10_000;
 /// Limits for the lines that show new keys, and for the further lines that show the types of their values.
 const EXAMPLE_BYTES_MAX: usize = 16 << 20;
 const FURTHER_BYTES_MAX: usize = 1 << 20;
-/// Stands between the keys of a path. JSON has to escape it within a key.
+/// Separates the keys of a path. JSON has to escape it within a key.
 const SEPARATOR: u8 = 0;
 
 /// The paths of all keys so far, as they are written. Lists add nothing to a path.
@@ -65,7 +65,7 @@ impl KeyPaths {
         }
     }
 
-    /// Calls `on_lost` with the name of each new key for which the columns have no place.
+    /// Calls `on_lost` with the name of each new key that has no column.
     pub(in crate::source) fn check(
         &mut self,
         line: &[u8],
@@ -111,7 +111,7 @@ fn string_length(text: &[u8]) -> Option<usize> {
     }
 }
 
-/// The lines behind the sample of a file that have keys which the sample lacks.
+/// The lines after the sample of a file that have keys which the sample does not have.
 pub(in crate::source) struct LateKeys {
     pub lines: Vec<u8>,
     /// No key of the file is missing from the sample and these lines.

@@ -28,8 +28,8 @@ fn is_list_of_objects(head: &[u8]) -> bool {
     first.is_some_and(|first| first.starts_with(b"{"))
 }
 
-/// An object that merely lacks its end is damaged: the next line begins with an object of its own, not with a
-/// field.
+/// An object that is merely unterminated is corrupt: the next line begins with an object of its own, not with
+/// a field.
 fn is_object_over_lines(head: &[u8]) -> bool {
     let mut lines = head.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).filter(|line| !line.is_empty());
     let (Some(first), Some(second)) = (lines.next(), lines.next()) else { return false };
@@ -68,7 +68,7 @@ impl State {
     }
 }
 
-/// Part of a list that has been read. Files that are no list begin as `Closed`.
+/// Part of a list that has been read. Files that are not a list begin as `Closed`.
 #[derive(PartialEq)]
 enum List {
     /// The opening bracket is still to be removed.

@@ -109,8 +109,7 @@ fn object(line: &[u8]) -> Option<IndexMap<String, Value>> {
     serde_json::from_slice(line).or_else(|_| serde_json::from_slice(&finite())).ok()
 }
 
-/// Integers become floats: if the first lists hold only integers, the decoder would cut the fractions off
-/// later ones.
+/// Integers become floats: if the first lists hold only integers, the decoder would truncate later ones.
 fn widened(data_type: &DataType) -> DataType {
     let field = |field: &FieldRef| Arc::new(Field::new(field.name(), widened(field.data_type()), true));
     match data_type {
@@ -281,7 +280,7 @@ impl RowReader for NdjsonReader<'_> {
     }
 }
 
-/// Numbers that Python writes and JSON lacks, with their replacement.
+/// Numbers that Python writes and JSON does not have, with their replacement.
 const NUMBERS_OF_PYTHON: [(&[u8], &[u8]); 2] = [(b"NaN", b"null"), (b"Infinity", b"1e999")];
 
 pub(crate) fn as_json(line: &[u8]) -> Vec<u8> {

@@ -30,8 +30,8 @@ pub(in crate::source) fn is_arrow(head: &[u8]) -> bool {
     [FILE_MAGIC, FEATHER_1_MAGIC, STREAM_MAGIC].iter().any(|magic| head.starts_with(magic))
 }
 
-/// Writes the rows of an Arrow file or stream to a Parquet file at `to`. The error says what is wrong with
-/// the source and what helps, without its name.
+/// Writes the rows of an Arrow file or stream to a Parquet file at `to`. The error describes the problem and
+/// the remedy, without the source's name.
 pub(in crate::source) fn as_parquet(source: ByteSource, to: &Path) -> Result<(), String> {
     let (head, mut source) = peek(source, FILE_MAGIC.len() as u64).map_err(said)?;
     if head.starts_with(FEATHER_1_MAGIC) {
@@ -43,7 +43,7 @@ pub(in crate::source) fn as_parquet(source: ByteSource, to: &Path) -> Result<(),
     if head != FILE_MAGIC {
         return write(StreamReader::try_new_buffered(source, None).map_err(unreadable)?, to);
     }
-    // The index of the file is at its end, so the whole source is copied to a temporary file first.
+    // The index of the file is at its end, so the entire source is copied to a temporary file first.
     let mut kept = tempfile::tempfile().map_err(said)?;
     io::copy(&mut source, &mut kept).map_err(said)?;
     write(FileReader::try_new_buffered(kept, None).map_err(unreadable)?, to)
@@ -67,7 +67,7 @@ pub(super) fn write(batches: impl RecordBatchReader, to: &Path) -> Result<(), St
     Ok(())
 }
 
-/// The schema in types that Parquet has. On failure, says which column has none.
+/// The schema in types that Parquet has. On failure, names the column that has none.
 pub(crate) fn parquet_schema(schema: &SchemaRef) -> Result<SchemaRef, String> {
     if schema.fields().is_empty() {
         return Err("it has no columns".to_owned());
@@ -82,7 +82,7 @@ pub(crate) fn parquet_schema(schema: &SchemaRef) -> Result<SchemaRef, String> {
     Ok(Arc::new(Schema::new_with_metadata(fields, schema.metadata().clone())))
 }
 
-/// On failure, returns the type that Parquet lacks.
+/// On failure, returns the type that Parquet does not support.
 fn parquet_field(field: &FieldRef) -> Result<FieldRef, &DataType> {
     let kind = parquet_type(field.data_type())?;
     // Names of Avro types would be there twice if a type is that of several columns.

@@ -22,7 +22,8 @@ pub(in crate::source) fn is_avro(head: &[u8]) -> bool {
     head.starts_with(MAGIC)
 }
 
-/// Writes the rows to a Parquet file at `to`. The error says what is wrong with the source, without its name.
+/// Writes the rows to a Parquet file at `to`. The error describes the problem with the source, without its
+/// name.
 pub(in crate::source) fn as_parquet(source: ByteSource, to: &Path) -> Result<(), String> {
     let (head, mut source) = peek(source, HEADER_BYTES_MAX).map_err(|error| error.to_string())?;
     let mut builder = ReaderBuilder::new().with_batch_size(BATCH_ROWS);
@@ -38,7 +39,7 @@ pub(in crate::source) fn as_parquet(source: ByteSource, to: &Path) -> Result<(),
     arrow_file::write(rows, to)
 }
 
-/// `None` if the file has no UUIDs, which most have not: its own schema is read faster.
+/// `None` if the file has no UUIDs, as is usual. Its own schema is read faster.
 fn schema_without_uuids(header: &HeaderInfo) -> Option<AvroSchema> {
     let own = header.writer_schema().ok()?;
     let own: Value = serde_json::from_str(&own.json_string).ok()?;
@@ -62,7 +63,7 @@ pub(crate) fn turn_uuids_into_texts(schema: &mut Value) {
     }
 }
 
-/// Fails at the end of a file whose last block is cut off. The decoder would leave out its rows.
+/// Fails at the end of a file whose last block is truncated. The decoder would leave out its rows.
 struct WholeBlocks {
     source: ByteSource,
     marker: [u8; MARKER_BYTES],

@@ -83,7 +83,7 @@ fn joined_field(one: &Field, other: &Field) -> Option<Field> {
     })
 }
 
-/// Fields of both objects. A field that one object lacks is NULL there.
+/// Fields of both objects. A field that one object does not have is NULL there.
 fn joined_fields(one: &Fields, other: &Fields) -> Option<Fields> {
     let optional = |field: &Field| Some(field.clone().with_nullable(true));
     let known = one.iter().map(|field| match other.find(field.name()) {
@@ -94,7 +94,7 @@ fn joined_fields(one: &Fields, other: &Fields) -> Option<Fields> {
     known.chain(new).collect()
 }
 
-/// A type that holds the values of both, or `None`. If nothing else fits, numbers, times and texts become
+/// A type that holds the values of both, or `None`. If nothing else fits, numbers, times and strings become
 /// text, as in CSV files.
 fn joined_type(one: &DataType, other: &DataType) -> Option<DataType> {
     use DataType::*;
@@ -145,13 +145,13 @@ fn is_bytes(kind: &DataType) -> bool {
 }
 
 /// The finer unit, but microseconds if only one of them is nanoseconds: those end in 2262, and 9999-12-31
-/// often stands for "no end".
+/// often means "no end".
 fn joined_unit(one: TimeUnit, other: TimeUnit) -> TimeUnit {
     if one == other { one } else { one.max(other).min(TimeUnit::Microsecond) }
 }
 
-/// Replaces the engine's own rule, which would round integers to 24 bits beside a `Float32` and cut decimals
-/// that are too long.
+/// Replaces the engine's own rule, which would round integers to 24 bits when merged with a `Float32` and
+/// truncate decimals that are too long.
 fn joined_number(one: &DataType, other: &DataType) -> Option<DataType> {
     if one.is_floating() != other.is_floating() {
         return Some(DataType::Float64);

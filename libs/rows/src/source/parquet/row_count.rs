@@ -1,5 +1,5 @@
-//! Counts the rows of a Parquet file by its row groups. Some writers leave the count of the whole file at 0,
-//! and the engine's reader would take such a file for empty.
+//! Counts the rows of a Parquet file by its row groups. Some writers leave the count of the entire file at 0,
+//! and the engine's reader would treat such a file as empty.
 
 use std::ops::Range;
 use std::sync::Arc;

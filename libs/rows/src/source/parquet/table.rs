@@ -35,9 +35,9 @@ use crate::source::slices::Slice;
 use crate::source::{BATCH_ROWS, LARGE_BATCH_ROWS};
 use crate::storage::ObjectBucket;
 
-/// Uncompressed size of a batch. Small ones stay in the caches, and take the memory of those before them.
+/// Uncompressed size of a batch. Small ones stay in the caches, and reuse the memory of earlier batches.
 const BATCH_BYTES: RangeInclusive<u64> = 1 << 20..=16 << 20;
-/// Size that each column adds to a batch. Of less, opening the column would take longer than reading it.
+/// Size that each column adds to a batch. With less, opening the column would take longer than reading it.
 const COLUMN_BYTES: u64 = 32 << 10;
 /// A batch has at least this many rows, if they fit into the largest size.
 const BATCH_ROWS_MIN: usize = 64;
@@ -45,7 +45,7 @@ const BATCH_ROWS_MIN: usize = 64;
 const LOOKED_AT_ONCE: usize = 16;
 
 /// Spark's old timestamps (INT96) are read as microseconds. Nanoseconds end in 2262, and the year 9999 often
-/// stands for "no end".
+/// means "no end".
 const UNIT_OF_OLD_TIMES: &str = "us";
 
 /// Facts from the metadata at the end of each file.
@@ -67,7 +67,7 @@ pub(in crate::source) struct ParquetTable {
     schema: TableSchema,
     /// Rows per batch: [`BATCH_ROWS`], or fewer if the rows are large, such as images.
     batch_rows: usize,
-    /// The same if the session asks for more than [`BATCH_ROWS`].
+    /// Rows per batch if the session requests more than [`BATCH_ROWS`].
     large_batch_rows: usize,
 }
 

@@ -14,8 +14,8 @@ use crate::typing::ColumnType;
 const MARK: &str = "decimal_mark";
 const COMMA: &str = "comma";
 const POINT: &str = "point";
-/// Metadata key that plans of earlier versions lack. Their parts are read without the text columns, so that a
-/// resumed part numbers its rows as before.
+/// Metadata key that plans of earlier versions do not have. Their parts are read without the text columns, so
+/// that a resumed part numbers its rows as before.
 const HAS_TEXTS: &str = "has_texts";
 /// Metadata key for JSON files of which every key has a column.
 const HAS_ALL_KEYS: &str = "has_all_keys";
@@ -68,7 +68,7 @@ impl TextColumn {
             return;
         }
         let kind = self.kind.wide_enough_for(other.kind);
-        // If one file has numbers and another has texts, the column may be either.
+        // If one file has numbers and another has strings, the column may be either.
         let texts = [&*self, &other].into_iter().filter(|one| one.kind == ColumnType::Text);
         let is_certain = self.kind == other.kind && texts.clone().any(|one| one.traits.odd_value.is_none());
         let odd = texts.map(|one| one.traits.odd_value.clone().unwrap_or_else(|| "text".to_owned())).next();

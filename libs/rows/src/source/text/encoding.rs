@@ -27,7 +27,7 @@ const OTHER_NAMES: [(&str, &str); 8] = [
 /// names.
 ///
 /// Windows-1252 and Windows-1250 share many letters. The detector alone mistakes `Gdańsk` for `Gdañsk`, and
-/// Macintosh and DOS texts for either encoding, so the letters of the decoded text decide as well.
+/// Macintosh and DOS text for either encoding, so the letters of the decoded text decide as well.
 pub(in crate::source) fn guessed(sample: &[u8]) -> Option<&'static Encoding> {
     let mut detector = EncodingDetector::new(Iso2022JpDetection::Deny);
     detector.feed(sample, false);

@@ -15,7 +15,7 @@ pub(in crate::source) fn written(name: &str) -> String {
     format!("{WRITTEN}{name}")
 }
 
-/// Name of the column that a model's input reads: numbers with a decimal point, or texts as the file has
+/// Name of the column that a model's input reads: numbers with a decimal point, or strings as the file has
 /// them.
 pub(in crate::source) fn fed(name: &str, is_text: bool) -> String {
     format!("{}{name}", if is_text { FED_TEXT } else { FED })

@@ -16,7 +16,7 @@ use crate::source::text::workbook::{self, Workbook};
 use crate::storage::FileHandle;
 
 const SAMPLE_BYTES: u64 = 1 << 20;
-/// Number of places in a large file that are sampled besides its beginning.
+/// Number of positions in a large file that are sampled besides its beginning.
 const PLACES: u64 = 32;
 const PLACE_BYTES: u64 = 1 << 15;
 /// Number of bytes that identify a compressed file or a workbook.
@@ -28,7 +28,7 @@ pub(in crate::source) type ByteSource = Box<dyn Read + Send>;
 /// A text file with a sample of its beginning.
 pub(in crate::source) struct OpenedText {
     pub sample: Vec<u8>,
-    /// The sample is the whole text.
+    /// The sample is the entire text.
     pub whole: bool,
     /// The text was made from a sheet of a workbook.
     pub is_workbook: bool,
@@ -64,7 +64,7 @@ impl OpenedText {
         Ok(Self { whole: (sample.len() as u64) < SAMPLE_BYTES, sample, is_workbook, note, rest })
     }
 
-    /// The whole text from its beginning, including the sample.
+    /// The entire text from its beginning, including the sample.
     pub(in crate::source) fn read(self) -> ByteSource {
         Box::new(Cursor::new(self.sample).chain(self.rest))
     }

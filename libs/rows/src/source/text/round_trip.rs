@@ -1,7 +1,7 @@
 //! A property test: a random table is saved in a random style, and must be read back with the same rows.
 //!
 //! A refusal is accepted only if [`Case::ambiguities`] finds its cause in the file. Styles are left out only
-//! where [`Case::imitates_another_table`] says why. `STARLING_CSV_SEEDS=100000` runs more cases.
+//! where [`Case::imitates_another_table`] gives a reason. `STARLING_CSV_SEEDS=100000` runs more cases.
 
 use std::io::Cursor;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::quarantine::Quarantine;
 use crate::source::format::{self, InputFormat};
 
 const SEEDS: u64 = 1_000;
-/// Seeds beyond those that have found faults.
+/// Additional seeds that have found bugs.
 const FURTHER_SEEDS: [u64; 12] =
     [1_260, 1_824, 1_969, 2_036, 2_409, 2_769, 4_091, 4_732, 4_908, 7_046, 8_684, 11_074];
 const WORDS: [&str; 12] = [
@@ -107,7 +107,7 @@ struct Style {
     quoting: Quoting,
     /// `None` lets each column have its own.
     decimal: Option<char>,
-    /// A point stands for whichever of point and comma is not the decimal mark.
+    /// A point represents whichever of point and comma is not the decimal mark.
     thousands: Option<char>,
     header: Header,
     row_names: RowNames,
@@ -121,7 +121,7 @@ struct Style {
 }
 
 struct Column {
-    /// The decimal mark; `None` for texts.
+    /// The decimal mark; `None` for strings.
     mark: Option<char>,
     /// The values as a model must get them, and as the file has them.
     plain: Vec<String>,
@@ -234,7 +234,8 @@ impl Column {
                 0 => format!("{sign}{whole}"),
                 _ => format!("{sign}{whole}{mark}{fraction}"),
             };
-            // A first row with gaps could not be told from a title, in a file without a header.
+            // A first row with missing values could not be distinguished from a title, in a file without a
+            // header.
             let is_gap = has_gaps && row > 1 && random.below(5) == 0;
             plain.push(if is_gap { String::new() } else { number(&whole, '.') });
             written.push(if is_gap { String::new() } else { number(&grouped, mark) });
@@ -359,7 +360,7 @@ impl Case {
         let has_comma = columns[0].marked().any(|value| value.contains(','));
         let is_split =
             style.delimiter != ',' && self.width() == 1 && style.header == Header::Absent && has_comma;
-        // The only line above a single column is its name, and a number above whole numbers is one of them.
+        // The only line above a single column is its name, and a number above integers is one of them.
         let is_single = self.width() == 1;
         let has_title = matches!(style.title, Title::Line | Title::WithComma | Title::Padded);
         let has_title_as_name = is_single && has_title && style.header != Header::Words;
@@ -393,7 +394,7 @@ impl Case {
             .collect()
     }
 
-    /// The options that a refusal may ask for, because the file does not show their value.
+    /// The options that a refusal may request, because the file does not show their value.
     fn ambiguities(&self) -> Vec<&'static str> {
         let Self { style, columns, .. } = self;
         let is_plain_csv = style.delimiter == ',' && self.width() > 1;

@@ -49,7 +49,7 @@ const FILES_LOOKED_AT: usize = 16;
 /// Number of bytes of JSON files that are searched for keys before the columns are decided.
 const KEY_SEARCH_BYTES: u64 = 256 << 20;
 const BATCHES_AHEAD: usize = 2;
-/// Most blocks of a CSV file that are read at the same time.
+/// Maximum number of blocks of a CSV file that are read at the same time.
 const BLOCKS_AT_ONCE: usize = 8;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -153,7 +153,7 @@ pub(in crate::source) fn inspect(
             TextFormat::Ndjson if text.whole => (Vec::new(), None),
             TextFormat::Ndjson => {
                 let late = keys::find_late(open()?.read(), text.sampled_lines().len(), &mut search_bytes);
-                // A damaged file is reported when its rows are read.
+                // A corrupt file is reported when its rows are read.
                 (Vec::new(), late.ok())
             }
         };
@@ -369,7 +369,7 @@ impl TableProvider for TextTable {
     }
 }
 
-/// Refuses a column whose numbers can be read in two ways, and tells the user how to decide.
+/// Refuses a column whose numbers can be read in two ways, and explains how to decide.
 pub(crate) fn unclear(field: &Field, value: &str) -> RowsError {
     RowsError::Unusable(question(field.name(), value))
 }
@@ -632,7 +632,7 @@ impl Scan {
                 ColumnSource::Fed(place) | ColumnSource::FedText(place) if fed.contains_key(place) => {
                     Arc::clone(&fed[place])
                 }
-                // Texts are fed exactly as the file has them. Numbers get a decimal point, whatever the
+                // Strings are fed exactly as the file has them. Numbers get a decimal point, whatever the
                 // country.
                 ColumnSource::FedText(place) | ColumnSource::Cells(place) => Arc::clone(&read[place]),
                 ColumnSource::Written(place) if inner.columns[*place].kind == ColumnType::Text => {

@@ -22,9 +22,10 @@ const ZIP_MAGIC: &[u8] = b"PK\x03\x04";
 const OLD_MAGIC: &[u8] = b"\xd0\xcf\x11\xe0";
 /// Largest workbook that is read, since it has to fit into memory.
 const MOST_BYTES: u64 = 512 << 20;
-/// Most cells of a sheet, empty ones included: enough for a million rows with a thousand columns.
+/// Maximum number of cells of a sheet, empty ones included: enough for a million rows with a thousand
+/// columns.
 const MOST_CELLS: u64 = 1 << 30;
-/// A sheet with more rows is never taken for a cover sheet.
+/// A sheet with more rows is never treated as a cover sheet.
 const COVER_ROWS_MAX: usize = 30;
 const DAY_MILLISECONDS: f64 = 86_400_000.0;
 /// Number of the day after 9999-12-31 in Excel's count of days.
@@ -111,7 +112,7 @@ fn is_cover(book: &mut Book, sheet: &str) -> bool {
 fn opened(bytes: &Bytes) -> io::Result<Book> {
     let reader = || Cursor::new(bytes.clone());
     let locked = || invalid("the workbook is protected by a password; save it without one");
-    // This error also tells whether a new workbook is encrypted.
+    // This error also shows whether a new workbook is encrypted.
     let error = match Xlsx::<InMemory>::new(reader()) {
         Ok(book) => return Ok(Sheets::Xlsx(book)),
         Err(XlsxError::Password) => return Err(locked()),
@@ -311,7 +312,7 @@ fn text(cell: &impl DataType) -> Cow<'_, str> {
 }
 
 /// The shortest text that reads back as the same number. Very long numbers get an exponent, so that they are
-/// not taken for account numbers.
+/// not mistaken for account numbers.
 fn number(value: f64) -> String {
     let size = value.abs();
     if size == 0.0 || (1e-5..1e17).contains(&size) { value.to_string() } else { format!("{value:e}") }

@@ -17,14 +17,14 @@ use crate::stream::RowOutputs;
 pub struct SchemaCheck {
     /// The reason why predictions that are written today would become dead letters.
     pub refusal: Option<String>,
-    /// Findings that do not stand in the way of a rollout.
+    /// Findings that do not block a rollout.
     pub warnings: BTreeSet<String>,
 }
 
 /// An input schema, a type of row within it, and the kept fields that such a row has.
 type RowKind = (SchemaId, usize, Rc<[String]>);
 
-/// `values` are recent messages of the input topic. The error says why the registry gave no verdict.
+/// `values` are recent messages of the input topic. The error explains why the registry gave no verdict.
 pub(in crate::stream) fn check_versions(
     settings: RegistrySettings,
     (from, to): (&str, &str),

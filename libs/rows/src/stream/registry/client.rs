@@ -31,7 +31,7 @@ const REFERENCES_MAX: usize = 200;
 const MEDIA_TYPE: &str = "application/vnd.schemaregistry.v1+json";
 /// Codes in responses with status 404: no such subject, version or schema. Without one, the address is wrong.
 const MISSING: [u32; 3] = [40401, 40402, 40403];
-/// Code of a registry that is read-only for the moment. It says nothing about the schema.
+/// Code of a registry that is read-only for the moment. It does not mean that the schema is rejected.
 const READ_ONLY: u32 = 42205;
 /// A token is replaced this long before it expires.
 const TOKEN_MARGIN_MS: i64 = 30_000;
@@ -384,7 +384,7 @@ impl RegistryClient {
     }
 }
 
-/// The cause at the bottom of an error. The errors above it say only that the request failed.
+/// The cause at the bottom of an error. The errors above it report only that the request failed.
 fn innermost(error: &dyn Error) -> String {
     let mut cause = error;
     while let Some(next) = cause.source() {

@@ -53,7 +53,8 @@ pub(super) trait Codec {
     /// Names of the kept fields that the schema declares for this type of row.
     fn declared_fields(&self, record: usize) -> Rc<[String]>;
 
-    /// The schema with the kept fields and the outputs. The error says why the format cannot express them.
+    /// The schema with the kept fields and the outputs. The error explains why the format cannot express
+    /// them.
     fn output_schema(
         &self,
         record: usize,
@@ -65,8 +66,8 @@ pub(super) trait Codec {
     fn registered_rank(&self, registered: &Schema, output: &str) -> Option<usize>;
 }
 
-/// The error says why the schema cannot be read. `validates` applies to JSON, the only format that can be decoded
-/// without its schema.
+/// The error explains why the schema cannot be read. `validates` applies to JSON, the only format that can be
+/// decoded without its schema.
 pub(super) fn codec_for(
     schema: &Schema,
     selection: &Rc<FieldSelection>,
@@ -85,7 +86,7 @@ pub(super) fn codec_for(
     catch_unwind(AssertUnwindSafe(parse)).unwrap_or_else(|_| Err("its parser has failed".to_owned()))
 }
 
-/// Bytes as a request has them. A model would take plain Base64 for a string.
+/// Bytes as a request has them. A model would treat plain Base64 as a string.
 pub(super) fn bytes_as_json(bytes: &[u8]) -> Value {
     serde_json::json!({ "b64": STANDARD.encode(bytes) })
 }

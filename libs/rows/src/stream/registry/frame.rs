@@ -1,4 +1,4 @@
-//! Reads and writes the bytes that stand before a value and name its schema.
+//! Reads and writes the bytes that precede a value and name its schema.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -51,8 +51,8 @@ pub(super) fn header(id: u32) -> Vec<u8> {
     [&[0][..], &id.to_be_bytes()].concat()
 }
 
-/// Splits what follows the id of a Protobuf schema into the place of the value's type and the value. The place
-/// is an index among the types of the file, followed by one for each nested type.
+/// Splits the bytes after the id of a Protobuf schema into the path of the value's type and the value. The
+/// path is an index among the types of the file, followed by one for each nested type.
 pub(super) fn split_type(mut bytes: &[u8]) -> Option<(Vec<usize>, &[u8])> {
     let count = decode_varint(&mut bytes).ok()?;
     // Numbers are doubled, because they are zigzag-encoded. Old clients in Python write them plainly, which
@@ -81,7 +81,7 @@ pub(super) fn of_type(place: &[usize]) -> Vec<u8> {
     bytes
 }
 
-/// The message with the id of its schema before its value, also if the id came in a header.
+/// The message with the id of its schema before its value, also if the id was in a header.
 pub(in crate::stream) fn with_id_in_value(message: &OwnedMessage) -> Cow<'_, OwnedMessage> {
     let Some(id) = id_in_headers(message) else { return Cow::Borrowed(message) };
     let value = [id, message.payload().unwrap_or_default()].concat();

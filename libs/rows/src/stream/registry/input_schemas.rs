@@ -11,7 +11,8 @@ use super::selection::{FieldSelection, RowParts};
 
 /// A registry may learn a new schema later than the topic. The messages wait this long for it.
 const LAG_MAX: Duration = Duration::from_secs(5);
-/// Most ids remembered as missing. Beyond this number all are forgotten, and their messages wait again.
+/// Maximum number of ids remembered as missing. Beyond this number all are forgotten, and their messages wait
+/// again.
 const MISSING_MAX: usize = 10_000;
 
 /// The content of a message.
@@ -63,8 +64,8 @@ impl InputSchemas {
         self.codecs.get(id).map(|codec| &**codec)
     }
 
-    /// Fetches the schema if it is new. A schema that cannot be read is no fault of its messages, so they wait
-    /// as they do for a registry that is down.
+    /// Fetches the schema if it is new. A schema that cannot be read is not the fault of its messages, so
+    /// they wait as they do for a registry that is down.
     pub(super) fn load(
         &mut self,
         registry: &dyn Registry,

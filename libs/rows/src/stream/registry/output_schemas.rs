@@ -15,7 +15,7 @@ use crate::stream::RowOutputs;
 
 /// Time after which a schema is submitted again. A user may have registered it, or changed the subject's rules.
 const RESUBMIT_AFTER: Duration = Duration::from_secs(2);
-/// Most results that are remembered. Beyond this number all are forgotten.
+/// Maximum number of results that are remembered. Beyond this number all are forgotten.
 const REMEMBERED_MAX: usize = 1_000;
 /// Longer schemas are left out of errors.
 const SCHEMA_SHOWN_BYTES_MAX: usize = 16 << 10;
@@ -26,7 +26,7 @@ pub(super) enum SchemaSubmission {
     Register,
     /// The schema must be registered already.
     LookUp,
-    /// The registry only says whether it would register the schema.
+    /// The registry only reports whether it would register the schema.
     DryRun,
 }
 
@@ -224,8 +224,9 @@ impl OutputSchemas {
     }
 }
 
-/// Names and types the output fields, and says where the value of each comes from. A field keeps its observed
-/// form if the subject's latest schema has it only in that form, so that an upgrade changes no schema.
+/// Names and types the output fields, and records where the value of each comes from. A field keeps its
+/// observed form if the subject's latest schema has it only in that form, so that an upgrade changes no
+/// schema.
 fn layout(
     codec: &dyn Codec,
     fields: &[OutputField],

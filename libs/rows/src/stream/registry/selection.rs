@@ -1,4 +1,4 @@
-//! Says where the row is in a message, and which of its fields are used.
+//! Specifies where the row is in a message, and which of its fields are used.
 
 use std::collections::HashSet;
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 /// Where the row is in a message, and which of its fields are copied to the output.
 #[derive(Debug, Clone, Default)]
 pub struct RowParts {
-    /// Path to the row, such as `payload.after`; `None` if the whole message is the row.
+    /// Path to the row, such as `payload.after`; `None` if the entire message is the row.
     pub part: Option<String>,
     /// Names of the fields; `None` for all.
     pub keep: Option<Vec<String>>,
@@ -37,8 +37,8 @@ impl FieldSelection {
         self.inputs.contains(&normalized(field))
     }
 
-    /// If the row lacks an input, returns its other fields as JSON members that are null, so that the error can
-    /// list their names. Otherwise returns nothing.
+    /// If the row does not have an input, returns its other fields as JSON members that are null, so that the
+    /// error can list their names. Otherwise returns nothing.
     pub(super) fn placeholders(&self, fields: &[&str]) -> Vec<u8> {
         let present: HashSet<String> = fields.iter().map(|field| normalized(field)).collect();
         if self.inputs.is_subset(&present) {

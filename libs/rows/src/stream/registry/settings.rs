@@ -1,5 +1,5 @@
-//! Settings of the schema registry, by the names that clients in Java have for them. They stand among those of
-//! the brokers.
+//! Settings of the schema registry, by the names that clients in Java have for them. They are in the same
+//! file as the broker properties.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -49,7 +49,7 @@ const SHORT: [&str; 15] = [
     CLUSTER,
     POOL,
 ];
-/// Certificates that also prove the brokers.
+/// CA certificates that also verify the brokers.
 const CERTIFICATES_OF_BROKERS: &str = "ssl.ca.location";
 
 /// Name of the subject under which an output schema is registered.
@@ -81,12 +81,12 @@ pub(super) enum Bearer {
 }
 
 pub(in crate::stream) struct RegistrySettings {
-    /// Addresses of one registry. If one cannot be reached, the next is asked.
+    /// Addresses of one registry. If one cannot be reached, the next is tried.
     pub(super) urls: Vec<Url>,
     /// User and password.
     pub(super) login: Option<(String, String)>,
     pub(super) bearer: Option<Bearer>,
-    /// Headers that Confluent Cloud requires beside a token.
+    /// Headers that Confluent Cloud requires together with a token.
     pub(super) headers: Vec<(&'static str, String)>,
     /// Whether the registry normalizes output schemas.
     pub(super) normalizes: bool,
@@ -94,7 +94,7 @@ pub(in crate::stream) struct RegistrySettings {
     /// Whether new schemas are registered. If not, a user must register them first.
     pub(super) registers: bool,
     pub(super) subject_names: SubjectNames,
-    /// Certificates that prove the registry, besides those of the machine.
+    /// CA certificates that verify the registry, besides those of the machine.
     pub(super) trusted: Option<PathBuf>,
     /// Certificate and key of this client.
     pub(super) identity: Option<PathBuf>,
@@ -160,7 +160,7 @@ impl RegistrySettings {
             let reason = "must be false, because the output schema follows from the model's signature";
             return Err(refused(USES_LATEST, reason));
         }
-        // Java users write the whole name of a class.
+        // Java users write the entire name of a class.
         let strategy = get(STRATEGY).map(|name| name.rsplit('.').next().unwrap_or_default());
         let subject_names = match strategy {
             None | Some("TopicNameStrategy") => SubjectNames::Topic,
@@ -193,7 +193,7 @@ impl RegistrySettings {
 fn address(url: &str) -> Result<Url, RowsError> {
     let parsed = Url::parse(url).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
     let parsed = parsed.ok_or_else(|| refused(URL, "must begin with http:// or https://"))?;
-    // Such a password would be taken for the path, which errors show.
+    // Such a password would be mistaken for the path, which errors show.
     if parsed[url::Position::BeforePath..].contains('@') {
         Err(refused(URL, &format!("has a password with /, ? or # in it; put the login in {LOGIN}")))
     } else {

@@ -34,7 +34,7 @@ fn messages() -> Vec<(Vec<u8>, Value)> {
     messages.map(|one| (bytes(one["hex"].as_str().unwrap()), one["row"].clone())).collect()
 }
 
-/// Says whether a schema may follow the latest one of its subject.
+/// Decides whether a schema may follow the latest one of its subject.
 type Rule = fn(&Value, &Value) -> bool;
 
 /// Has the recorded schemas, and gives new ones ids from 100 on.

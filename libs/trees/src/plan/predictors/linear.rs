@@ -22,7 +22,7 @@ pub(in crate::plan) struct Linear {
     weights: Vec<f64>,
     /// The sums for the baseline of the features.
     of_baseline: Vec<f64>,
-    /// They are added last.
+    /// The intercepts, which are added last.
     bases: Vec<f64>,
 }
 

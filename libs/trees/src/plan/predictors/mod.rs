@@ -24,7 +24,7 @@ use neighbours::{Neighbours, StoredNeighbours};
 use tree_arrays::TreeArrays;
 use trees::Trees;
 
-/// Most numbers that a row has after a predictor or a step.
+/// Maximum number of values that a row has after a predictor or a step.
 pub(super) const SCORES_MAX: usize = 1 << 16;
 
 #[derive(Deserialize)]
@@ -136,7 +136,7 @@ impl Predictor {
         }
     }
 
-    /// Whether rounding decides the library's answer for a row with a huge number.
+    /// Whether rounding decides the library's prediction for a row with a huge number.
     pub(super) fn is_swamped_by_huge_numbers(&self) -> bool {
         matches!(self, Self::Neighbours(neighbours) if neighbours.is_brute_force())
     }

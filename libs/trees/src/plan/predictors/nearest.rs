@@ -28,7 +28,7 @@ impl Candidates {
         }
     }
 
-    /// Of two children at the same distance, the left one rises.
+    /// If two children have the same distance, the left one rises.
     fn replace_farthest(&mut self, distance: f64, row: u32) {
         let heap = &mut self.0;
         let mut at = 0;
@@ -52,7 +52,7 @@ impl Candidates {
 pub(super) struct StoredKdTree {
     /// In the order of the leaves.
     rows: Section,
-    /// The place of each of them in the training data.
+    /// The index of each row in the training data.
     places: Section,
     /// The end of the rows of each leaf.
     leaf_ends: Section,

@@ -8,14 +8,14 @@ use crate::plan::features::Refusal;
 use crate::plan::sparse::Features;
 use crate::{Ensemble, FeatureBytes, Scorer, Split, SplitTest, TreeError, unsupported};
 
-/// Each takes up to 4 KiB during a call.
+/// Maximum number of tested features. Each takes up to 4 KiB during a call.
 const TESTED_MAX: usize = 1 << 18;
 /// Trees that test more categories and terms than they have levels, within these limits, score row by row.
 const SPARSE_COLUMNS: (usize, usize) = (64, 1_024);
 
 #[derive(Debug)]
 pub(in crate::plan) struct Trees {
-    /// Its columns are the tested features: first the computed ones, and then the sparse ones.
+    /// The scorer's columns are the tested features: first the computed ones, and then the sparse ones.
     scorer: Scorer,
     pub(super) width: usize,
     /// The scorer's column for each feature.
@@ -28,7 +28,7 @@ pub(in crate::plan) struct Trees {
 }
 
 impl Trees {
-    /// The trees are the same afterwards.
+    /// Leaves `trees` as it found them.
     pub(super) fn new(trees: &mut Ensemble, features: &Features, data: &Data<'_>) -> Result<Self, TreeError> {
         require(trees.splits.iter().all(|split| split.column < features.len()), "a split tests no feature")?;
         let mut is_tested = vec![false; features.len()];

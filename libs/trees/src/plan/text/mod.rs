@@ -14,7 +14,7 @@ use crate::groups::Groups;
 use crate::heap::bytes_of;
 use analyzer::{Analyzer, Scratch, StoredAnalyzer};
 
-/// The terms of a long text are counted whenever at least so many have been found.
+/// The terms of a long text are counted whenever at least this many have been found.
 const UNCOUNTED_MIN: usize = 1 << 16;
 
 #[derive(Deserialize)]
@@ -38,7 +38,7 @@ enum Norm {
 
 #[derive(Debug)]
 pub(super) struct Vectorizer {
-    /// A gap in it is an empty text.
+    /// A missing value in this column counts as an empty string.
     pub column: usize,
     analyzer: Analyzer,
     vocabulary: HashMap<Box<[u8]>, u32>,

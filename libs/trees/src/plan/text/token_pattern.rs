@@ -9,7 +9,7 @@ use crate::{TreeError, unsupported};
 
 const PATTERN_BYTES_MAX: usize = 1 << 16;
 const COMPILED_PATTERN_BYTES_MAX: usize = 1 << 18;
-/// The class of word characters, if the pattern treats them all alike.
+/// The class of word characters, if the pattern treats them all equally.
 const WORD: u8 = 0x61;
 /// The stored forms of scikit-learn's default `\b\w\w+\b` and of `\b\w+\b`, with the length of their shortest words.
 const USUAL: [(&str, usize); 2] = [(r"\b[\x61](?:[\x61]){1,}\b", 2), (r"\b(?:[\x61]){1,}\b", 1)];
@@ -39,7 +39,7 @@ impl TokenPattern {
         Ok(Self::Regex(regex))
     }
 
-    /// It may append zeros to `classes`.
+    /// May append zeros to `classes`.
     pub(super) fn for_each_word(&self, classes: &mut Vec<u8>, mut take: impl FnMut(Range<usize>)) {
         match self {
             Self::Runs(shortest) => for_each_run(classes, *shortest, take),

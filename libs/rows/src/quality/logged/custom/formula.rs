@@ -37,7 +37,7 @@ pub struct Formula {
     numerator: Node,
     /// `None` for `avg`.
     denominator: Option<Node>,
-    /// Such as `inputs.amount`.
+    /// The fields that the formula reads, such as `inputs.amount`.
     pub(super) fields: Vec<String>,
     pub(super) columns: Vec<Column>,
     /// The string literals.

@@ -22,7 +22,7 @@ pub(super) fn rows(batch: &RecordBatch) -> Result<Vec<Vec<u8>>, ArrowError> {
     Ok(text.split(|byte| *byte == b'\n').take(batch.num_rows()).map(<[u8]>::to_vec).collect())
 }
 
-/// Writes types for which the usual encoder has no form, or one that changes their meaning.
+/// Writes types for which the usual encoder has no representation, or one that changes their meaning.
 #[derive(Debug)]
 struct OfAvro;
 

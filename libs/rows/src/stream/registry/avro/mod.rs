@@ -46,7 +46,7 @@ struct Record {
 }
 
 impl Avro {
-    /// The error says why values with this schema cannot be read.
+    /// The error explains why values with this schema cannot be read.
     pub(super) fn new(schema: &Schema, selection: Rc<FieldSelection>) -> Result<Self, String> {
         let parse = |text: &str| serde_json::from_str::<Value>(text).map_err(message_of);
         let mut known = Definitions::new();
@@ -199,7 +199,8 @@ impl Codec for Avro {
         for (_, field) in schema::fields(definition).enumerate().filter(|(index, _)| kept.contains(index)) {
             let mut field = field.clone();
             field["type"] = schema::spelled_out(&field["type"], namespace, &self.known, &mut done);
-            // A field with a default may follow a schema that lacks it, such as that of another kind of event.
+            // A field with a default may follow a schema that does not have it, such as that of another kind
+            // of event.
             let is_relaxed = variant.relaxed_for.is_some();
             recodings.push(if is_relaxed { schema::give_default(&mut field) } else { Recoding::Unchanged });
             fields.push(field);

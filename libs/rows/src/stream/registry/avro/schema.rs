@@ -11,7 +11,7 @@ pub(super) type Definition = Map<String, Value>;
 pub(super) type Definitions = BTreeMap<String, Definition>;
 
 const NAMED: [&str; 4] = ["record", "error", "enum", "fixed"];
-/// Words that are no names of other types.
+/// Keywords that do not refer to named types.
 const WORDS: [&str; 14] = [
     "null", "boolean", "int", "long", "float", "double", "bytes", "string", "array", "map", "record",
     "error", "enum", "fixed",

@@ -9,7 +9,7 @@ use super::schema::{self, Definitions};
 
 /// Deepest nesting of values. Only a recursive schema can reach it.
 const DEPTH_MAX: usize = 256;
-/// Most items of an array that take no bytes, such as nulls.
+/// Maximum number of items of an array that take no bytes, such as nulls.
 const EMPTY_ITEMS_MAX: u64 = 1 << 16;
 
 /// The encoding of a type. Other types are referred to by their indexes in [`Types`].
@@ -93,7 +93,7 @@ impl Types {
         self.all.len() - 1
     }
 
-    /// The indexes and full names of the records that can stand at the end of `path`.
+    /// The indexes and full names of the records that can occur at the end of `path`.
     pub(super) fn rows(&self, index: usize, path: &[String]) -> BTreeSet<(usize, &str)> {
         match (&self.all[index], path.split_first()) {
             (Type::Union(branches), _) => {
@@ -108,7 +108,7 @@ impl Types {
         }
     }
 
-    /// Splits the record at the end of `path` into its fields, and moves `input` past the whole value.
+    /// Splits the record at the end of `path` into its fields, and moves `input` past the entire value.
     pub(super) fn split<'a>(
         &self,
         index: usize,

@@ -31,7 +31,7 @@ pub(super) struct JsonSchema {
 }
 
 impl JsonSchema {
-    /// The error says why values with this schema cannot be read.
+    /// The error explains why values with this schema cannot be read.
     pub(super) fn new(
         schema: &Schema,
         selection: Rc<FieldSelection>,
@@ -48,7 +48,7 @@ impl JsonSchema {
     }
 
     fn decode_one(&self, value: &[u8]) -> DecodeResult {
-        // Python writes NaN and Infinity, which JSON lacks. They are validated as numbers.
+        // Python writes NaN and Infinity, which JSON does not support. They are validated as numbers.
         let is_json = serde_json::from_slice::<IgnoredAny>(value).is_ok();
         if let Some(validator) = &self.validator {
             let finite = || String::from_utf8_lossy(value).replace("NaN", "0").replace("Infinity", "1e308");
@@ -138,7 +138,7 @@ impl Codec for JsonSchema {
     }
 }
 
-/// Joins names and JSON texts to an object. Copied numbers keep all their digits.
+/// Joins names and JSON fragments to an object. Copied numbers keep all their digits.
 fn object<'a>(members: impl Iterator<Item = (&'a String, &'a [u8])>) -> Vec<u8> {
     let mut text = vec![b'{'];
     for (name, value) in members {

@@ -8,7 +8,7 @@ use crate::stream::registry::outputs::{FieldType, OutputFields, ScalarType};
 
 /// Parts of a schema to which its properties may refer. They are copied to the output schema.
 const SHARED: [&str; 3] = ["$schema", "definitions", "$defs"];
-/// Most subschemas that are visited in search of the row. References may form a cycle.
+/// Maximum number of subschemas that are visited in search of the row. References may form a cycle.
 const VISITS_MAX: usize = 500;
 
 /// Constraints on an object. Leaving one out is always safe, because more objects are valid then.
@@ -116,7 +116,7 @@ impl ObjectSchema {
         }
     }
 
-    /// Returns a whole schema, with the definitions of the `input` schema.
+    /// Returns a complete schema, with the definitions of the `input` schema.
     pub(super) fn into_document(self, input: &Value, title: &str) -> Value {
         let mut document = json!({ "title": title, "type": "object", "properties": self.properties });
         for (name, shared) in SHARED.into_iter().filter_map(|name| Some((name, input.get(name)?))) {

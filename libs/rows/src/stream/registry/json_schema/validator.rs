@@ -58,7 +58,7 @@ impl Validator {
         Ok(Self { schemas, root })
     }
 
-    /// The error says where the value breaks the schema.
+    /// The error shows where the value breaks the schema.
     pub(super) fn validate(&self, text: &[u8]) -> Result<(), String> {
         let value: Value = serde_json::from_slice(text).map_err(|error| error.to_string())?;
         self.schemas.validate(&value, self.root).map_err(|error| {

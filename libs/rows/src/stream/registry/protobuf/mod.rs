@@ -97,7 +97,7 @@ fn parse(name: &str, schema: &str, implicit: &mut HashSet<String>) -> Result<Fil
 }
 
 impl Protobuf {
-    /// The error says why values with this schema cannot be read.
+    /// The error explains why values with this schema cannot be read.
     pub(super) fn new(schema: &Schema, selection: Rc<FieldSelection>) -> Result<Self, String> {
         let mut files = HashMap::new();
         let mut implicit = HashSet::new();
@@ -329,7 +329,7 @@ fn dynamic(value: &Value, scalar: ScalarType) -> Result<Dynamic, String> {
     Ok(match scalar {
         ScalarType::Boolean => Dynamic::Bool(value.as_bool() == Some(true)),
         ScalarType::Integer => Dynamic::I64(signed(value)?),
-        // A list cannot have gaps.
+        // A list cannot have missing values.
         ScalarType::Number => Dynamic::F64(value.as_f64().unwrap_or(f64::NAN)),
         ScalarType::String => Dynamic::String(value.as_str().unwrap_or_default().to_owned()),
     })

@@ -24,8 +24,8 @@ pub(super) struct OutputType {
     pub outputs: Vec<String>,
 }
 
-/// Copies the file with the type `row` into a package of its own, which ends with `topic`, so that both can be
-/// used in one program. `None` if an output has no form in Protobuf.
+/// Copies the file with the type `row` into a package of its own, which ends with `topic`, so that both can
+/// be used in one program. `None` if an output cannot be represented in Protobuf.
 pub(super) fn output_type(
     row: &MessageDescriptor,
     topic: &str,
@@ -85,7 +85,7 @@ pub(super) fn output_type(
     file.package = Some(package);
     file.service.clear();
     file.extension.clear();
-    // They name packages and classes for other languages, which are those of the messages.
+    // The options name packages and classes for other languages, which are those of the messages.
     file.options = None;
     file.source_code_info = None;
     Some(OutputType { file, name, outputs })
