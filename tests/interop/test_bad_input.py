@@ -143,7 +143,7 @@ class Shapes(Bad):
     def test_elements_of_text_that_claim_to_be_longer_than_all(self):
         request = self.request((1,), b"\xff\xff\xff\xff", datatype="BYTES")
         request.model_name = "text"
-        self.assertIn("says it has 4294967295 bytes, but 0 are left", self.refused_grpc(request))
+        self.assertIn("declares 4294967295 bytes, but 0 are left", self.refused_grpc(request))
 
 
 # Zeros of four bytes each: no machine has the memory, and that is not the caller's fault.
@@ -336,7 +336,7 @@ class Bodies(Bad):
         self.assertIn("not the JSON of an inference request", self.refused_rest(nested))
 
     def test_numbers_that_are_none_in_json(self):
-        gap, fraction = "data has a null", "is no whole number, UINT8 needs one"
+        gap, fraction = "data has a null", "is not an integer, which UINT8 requires"
         for word, reason in [("null", gap), ("NaN", gap), ("Infinity", fraction), ("-Infinity", fraction)]:
             body = b'{"inputs":[{"name":"x","datatype":"UINT8","shape":[1],"data":[%s]}]}' % word.encode()
             self.assertIn(reason, self.refused_rest(body))

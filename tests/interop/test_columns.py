@@ -61,7 +61,7 @@ class Features(unittest.TestCase):
         answers, remarks = rows("row", odd, "--keep", "id")
         self.assertEqual(answers, [{"id": 7, "y": [1, 2, 3]}, {"id": 8, "y": [4, None, 6]}])
         self.assertIn("the model read X from a, b, c", remarks)
-        self.assertIn("values such as '?' or '-', taken for missing numbers: 1", remarks)
+        self.assertIn("values such as '?' or '-', read as missing numbers: 1", remarks)
         self.assertIn("in.csv, line 4, column 'c': 'x' is not a number", remarks)
         [bad] = map(json.loads, (folder / "scores.ndjson.bad-rows.ndjson").read_text().splitlines())
         self.assertEqual(bad["values"], {"id": 9, "a": 7, "b": "8", "c": "x"})
@@ -72,7 +72,7 @@ class Features(unittest.TestCase):
         self.assertEqual(answers[1]["y"], [1, 2, 3])
         shuffled = '{"a": 1, "b": 2, "c": 3}\n{"c": 3, "b": 2, "a": 1}\n'
         _, remarks = run("row", shuffled, name="in.ndjson", code=2)
-        self.assertIn("do not tell in which order", remarks)
+        self.assertIn("cannot determine in which order", remarks)
 
     def test_a_file_without_a_feature_is_named(self):
         (folder / "months").mkdir()
@@ -109,7 +109,7 @@ class KeptValues(unittest.TestCase):
         late = "fee,invoice\n" + "1,536365\n" * 120_000 + "1,C536379\n"
         _, remarks = run("fee", late, to="scores.parquet")
         self.assertEqual(pyarrow.parquet.read_metadata(folder / "scores.parquet").num_rows, 120_000)
-        self.assertIn("'C536379' is not a whole number; --text keeps such a column as it is", remarks)
+        self.assertIn("'C536379' is not an integer; --text keeps such a column as it is", remarks)
         run("fee", late, "--text", "invoice", to="scores.parquet")
         self.assertEqual(pyarrow.parquet.read_table(folder / "scores.parquet")["invoice"][-1].as_py(), "C536379")
 
@@ -118,8 +118,8 @@ class WhatIsNotSeenIsAsked(unittest.TestCase):
     def test_one_word_settles_it(self):
         for content, question, said, expected in [
             ("town;fee\nA;12.500\nB;950\n", "column 'fee': is 12.500 a number with a fraction, or 12500?", "decimal=,", [12500, 950]),
-            ("town;fee\nA;12.500\nB;950\n", "--csv decimal=. or --csv decimal=, says it", "decimal=.", [12.5, 950]),
-            ("A,5,7\nB,6,8\n", "--csv names=yes or --csv names=no says which", "names=no", [5, 6]),
+            ("town;fee\nA;12.500\nB;950\n", "--csv decimal=. or --csv decimal=, sets the decimal mark", "decimal=.", [12.5, 950]),
+            ("A,5,7\nB,6,8\n", "use --csv names=yes or --csv names=no", "names=no", [5, 6]),
         ]:
             feed = ["--map", "column_2=fee"] if "names" in said else []
             _, remarks = run("fee", content, *feed, code=2)
@@ -189,11 +189,11 @@ class FilesOfOtherPrograms(unittest.TestCase):
 
     def test_texts_of_windows(self):
         saved = TABLE.to_csv(index=False, sep=";", decimal=",").encode("cp1252")
-        self.assertIn("it is no UTF-8, and read as windows-1252; --csv encoding=", self.expect("in.csv", saved))
+        self.assertIn("the file is not UTF-8, and is read as windows-1252; --csv encoding=", self.expect("in.csv", saved))
 
     def test_standard_input_is_decoded_once_and_a_guess_is_said(self):
         saved = "fee,town\n1.5,M\u00fcller\n".encode("cp1252")
-        guess = "standard input: it is no UTF-8, and read as windows-1252"
+        guess = "standard input: the file is not UTF-8, and is read as windows-1252"
         for said, is_guessed in [([], True), (["--csv", "encoding=windows-1252"], False)]:
             command = [BINARY, "run", "fee.onnx", "--from", "-", "--to", "-", *said]
             done = subprocess.run(command, cwd=folder, env=ENVIRONMENT, input=saved, capture_output=True, check=True)

@@ -410,7 +410,7 @@ class Counted(unittest.TestCase):
         headers = {"Inference-Header-Content-Length": str(len(head))}
         status, _, answer = node.ask("POST", "/v2/models/half/infer", head + bytes(4), headers)
         self.assertEqual(status, 400, answer)
-        self.assertIn(b"FP16 has no JSON form", answer)
+        self.assertIn(b"FP16 cannot be represented in JSON", answer)
         self.assertEqual(node.metric('nv_inference_request_success{model="half",version="1"}'), 0)
         self.assertEqual(node.metric('nv_inference_request_failure{model="half",reason="OTHER",version="1"}'), 1)
 

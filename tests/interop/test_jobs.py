@@ -219,7 +219,7 @@ class Databases(unittest.TestCase):
         with unittest.mock.patch.dict(os.environ, STARLING_DATABASES=f"lite={described}"):
             arguments = ["run", MODELS / "digits-v2.onnx", "--from", folder / "lite.parquet", "--to", "db://lite/scores", "--keep", "id"]
             first.run(*arguments)
-            self.assertIn("the table is there already", try_to(first, *arguments))
+            self.assertIn("the table already exists", try_to(first, *arguments))
             first.run(*arguments, "--write", "append")
         with adbc_driver_sqlite.dbapi.connect(f"file:{folder}/lite.db") as connection, connection.cursor() as cursor:
             cursor.execute("SELECT count(*), count(DISTINCT id) FROM scores")
@@ -356,7 +356,7 @@ class BadDays(unittest.TestCase):
         eventually("it is cancelled", lambda: "cancelled" in first.run("get", "jobs"))
         (folder / "link").symlink_to("/etc")
         declare("linked", model="digits", **{"from": f"{folder}/link/*.conf"}, to=f"{folder}/outside/")
-        self.assertIn("outside the places that jobs may use here", try_to(first, "job", "run", "linked", "--wait"))
+        self.assertIn("outside the locations that jobs may use here", try_to(first, "job", "run", "linked", "--wait"))
 
     def test_a_version_that_is_deleted_under_a_run_ends_it_and_so_does_a_full_disk(self):
         pyarrow.parquet.write_table(images(3_000), folder / "long.parquet", row_group_size=500)

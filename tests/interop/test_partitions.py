@@ -154,9 +154,9 @@ class Destinations(unittest.TestCase):
         for to, flags, expected in [
             (f"{root}/dt={DAYS[1]}/", [], "another value in 'dt'"),
             (f"{root}/id=c/", [], "is partitioned by dt"),
-            (f"{root}/new/", [], "lies in the Delta table"),
-            (f"{root}/dt={DAYS[0]}/a.parquet", [], "lies in the Delta table"),
-            (f"{root}/dt={DAYS[0]}/", ["--format", "parquet"], "lies in the Delta table"),
+            (f"{root}/new/", [], "is inside the Delta table"),
+            (f"{root}/dt={DAYS[0]}/a.parquet", [], "is inside the Delta table"),
+            (f"{root}/dt={DAYS[0]}/", ["--format", "parquet"], "is inside the Delta table"),
             (f"{root}/", ["--keep", "id"], "partitioned by 'dt'"),
             (f"{root}/", ["--partition-by", "id"], "and keeps that"),
             (f"{lake}/twice/", ["--partition-by", "dt,id,dt"], "column 'dt' is named twice"),
@@ -166,7 +166,7 @@ class Destinations(unittest.TestCase):
             with self.subTest(to, flags=flags):
                 done = score(rows, to, "--write", "replace", *flags)
                 self.assertEqual((done.returncode != 0, expected in done.stderr), (True, True), done.stderr)
-        self.assertIn("the partition is there", score(rows, f"{root}/dt={DAYS[0]}/", "--write", "fail").stderr)
+        self.assertIn("the partition already exists", score(rows, f"{root}/dt={DAYS[0]}/", "--write", "fail").stderr)
         self.assertIn("has a column 'dt'", score(rows, f"{root}/", "--write", "append", "--keep", "id").stderr)
         self.assertEqual(sorted(root.rglob("*")), before)
 
@@ -265,7 +265,7 @@ class Destinations(unittest.TestCase):
             self.assertEqual(done.stdout.split(), ["dt,score", f"{DAYS[0]},7.0"], done.stderr)
         self.assertIn("no file matches", score(f"{root}/dt={DAYS[2]}/", "-").stderr)
         flags = ("--write", "replace", "--keep", "id,a", "--map", "a=a")
-        self.assertIn("which is read", score(f"{root}/dt={DAYS[0]}/", f"{root}/dt={DAYS[0]}/", *flags).stderr)
+        self.assertIn("would overwrite the input file", score(f"{root}/dt={DAYS[0]}/", f"{root}/dt={DAYS[0]}/", *flags).stderr)
         self.assertEqual(score(f"{root}/dt={DAYS[0]}/", f"{root}/dt={DAYS[2]}/", *flags).returncode, 0)
 
     def test_a_plain_folder_keeps_a_column_whose_values_differ_from_its_name(self):

@@ -114,7 +114,7 @@ class BadInput(unittest.TestCase):
             ({"instances": [good, {**good, "plan": None}]}, "row 2, field 'plan': is null"),
             ([{"age": 1, "plan": SECRET}] * 2, "row 1, field 'income': is missing"),
             ([good, [SECRET]], "row 2: expected an object"),
-            (deep, "row 1, field 'age': expected a whole number, got a list"),
+            (deep, "row 1, field 'age': expected an integer, got a list"),
             (f'{{"age": {SECRET}x}}', "the body is not JSON"),
         ]:
             status, _, answer = post("people:predict", body)

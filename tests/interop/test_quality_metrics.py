@@ -307,7 +307,7 @@ class QualityMetrics(unittest.TestCase):
         (self.folder / "churn-link.parquet").symlink_to(BINARY)
         for table, settings, cause in [
             (None, {"file": "nothing.parquet"}, "the labels cannot be read"),
-            (None, {"file": "link.parquet"}, "outside the places that jobs may use"),
+            (None, {"file": "link.parquet"}, "outside the locations that jobs may use"),
             (
                 {"id": IDS, "outcome": CHURNED},
                 {},

@@ -602,7 +602,7 @@ class TypesAndNames(unittest.TestCase):
         found = json.loads(self.node.run("drift", "wide", "-o", "json"))
         self.assertEqual([column["column"] for column in found["left_out"]], ["id", "same"])
         self.assertEqual([column["column"] for column in found["columns"]], ["x", "y"])
-        self.assertIn("left out: id: it has more than 1000 different texts", self.node.run("drift", "wide"))
+        self.assertIn("left out: id: it has more than 1000 distinct values", self.node.run("drift", "wide"))
 
     def test_a_long_list_that_never_changes_is_compared_by_its_elements(self):
         self.capture("flat", {})

@@ -76,7 +76,7 @@ class Records(NativeTest):
         self.assertIn("warning: no column is called logins, zone", done.stderr)
         self.assert_equal(pd.read_csv(out).output, model, table.to_dict("records"))
         table.set_axis(["a", "b"], axis=1).to_csv(csv, index=False)
-        self.assertIn("no columns are called like", self.node.attempt("run", folder, "--from", csv, "--to", "-").stderr)
+        self.assertIn("no column names match", self.node.attempt("run", folder, "--from", csv, "--to", "-").stderr)
 
         self.node.apply(
             "Model", "logged", {"versions": {"v1": {"artifact": folder}}, "route": {"v1": "100%"}, "capture": {}}

@@ -179,7 +179,7 @@ class FilesAsPeopleSaveThem(unittest.TestCase):
         for content, reason in [
             (b"PK\x03\x04....", "the workbook cannot be read"),
             ("name,fee\n\u015e\u0131,5\n".encode("cp1254"), "line 2 is neither UTF-8 nor UTF-16; --csv encoding="),
-            (b"[1, 2]", "it is a JSON list, but not one of objects"),
+            (b"[1, 2]", "the file is a JSON list, but not of objects"),
             (b'[{"customer_id": 1},', "its JSON list has no end"),
             (b"", "it is empty"),
         ]:
@@ -214,7 +214,7 @@ class FilesAsPeopleSaveThem(unittest.TestCase):
         (folder / "own.csv").write_text("x,id\n1,a\n")
         model = TESTDATA / "identity_fp32.onnx"
         _, remarks = run(model, "--from", "own.csv", "--to", "./own.csv", "--map", "x,x,x,x=x", code=2)
-        self.assertIn("the answers would take the place of own.csv", remarks)
+        self.assertIn("the output would overwrite the input file own.csv", remarks)
         self.assertEqual((folder / "own.csv").read_text(), "x,id\n1,a\n")
 
     def test_digits_are_never_lost(self):
@@ -268,7 +268,7 @@ class BadRows(unittest.TestCase):
         bad = [json.loads(line) for line in lines]
         self.assertEqual([(row["file"], row["line"], row["column"]) for row in bad], [("some.csv", 4, None), ("some.csv", 6, "tenure")])
         self.assertEqual(bad[0]["reason"], "the row has 6 values, and there are 5 columns")
-        self.assertEqual(bad[1]["reason"], "the value is missing, and INT64 has none for that")
+        self.assertEqual(bad[1]["reason"], "the value is missing, and INT64 cannot represent missing values")
         self.assertEqual(bad[1]["values"]["fee"], 12.5)
 
     def test_too_many_end_the_work_and_nothing_is_written(self):

@@ -123,7 +123,7 @@ class Streams(unittest.TestCase):
         explained = first.run("explain", dict(read[-1].headers())["starling-decision"].decode(), "-o", "json")
         self.assertNotIn("starling_count_with", explained)
         dead = {message.value(): dict(message.headers())["starling-error"] for message in kafka.read("scores.dead-letters", 2)}
-        self.assertIn(b"it is no JSON object", dead[b"no JSON"])
+        self.assertIn(b"the message is not a JSON object", dead[b"no JSON"])
         self.assertEqual(len(dead), 2)
         self.assertIn("PARTITIONS", eventually("it is seen", lambda: seen("fraud")))
 
@@ -248,7 +248,7 @@ class Streams(unittest.TestCase):
                 self.assertEqual(json.loads(process.stdout.readline())["id"], number)
             said, remarks = process.communicate(b"nonsense\n", timeout=HANG_SECONDS)
             self.assertEqual((process.returncode, said), (0, b""))
-            self.assertIn(b"line 4: it is no JSON object", remarks)
+            self.assertIn(b"line 4: the message is not a JSON object", remarks)
 
     def test_a_process_that_was_asleep_for_too_long_answers_nothing_twice(self):
         """Its partitions are another's by then; also, what answers changes meanwhile."""

@@ -132,11 +132,11 @@ class Traps(unittest.TestCase):
         tensor = {"name": "x", "datatype": "FP16", "shape": [1], "data": [1.5]}
         status, answer = node.infer("half", {"inputs": [tensor]})
         self.assertEqual(status, 400)
-        self.assertIn("FP16 has no JSON form", answer["error"])
+        self.assertIn("FP16 cannot be represented in JSON", answer["error"])
         wanted = [httpclient.InferRequestedOutput("y", binary_data=False)]
         with self.assertRaises(InferenceServerException) as raised:
             self.rest.infer("half", [self.tensor(httpclient, np.ones(1, np.float16), "FP16")], outputs=wanted)
-        self.assertIn("output 'y': FP16 has no JSON form", raised.exception.message())
+        self.assertIn("output 'y': FP16 cannot be represented in JSON", raised.exception.message())
 
     def test_j_timeout_is_in_microseconds_and_beside_the_deadline_of_the_call(self):
         inputs = [self.tensor(grpcclient, np.array([[1]], np.int64), "INT64")]

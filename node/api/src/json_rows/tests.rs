@@ -305,7 +305,7 @@ fn errors_say_what_is_wrong_and_where() {
         (r#"{"plan": {"b64": "?"}}"#, "row 1, field 'plan': b64 must be a string in base64"),
         (r#"{"plan": "\ud83d"}"#, "row 1, field 'plan': the string has half of a surrogate pair"),
         (r#"{"id": [1]}"#, "row 1, field 'id': expected a string, a number, a boolean or null, got a list"),
-        (&deep, "row 1, field 'age': expected a whole number, got a list"),
+        (&deep, "row 1, field 'age': expected an integer, got a list"),
         (r#"[{"age": 1}, {"age": 1, "id": 1}]"#, "row 1, field 'plan': is missing"),
         (r#"[{"age": 1, "plan": ""}, [1, ""]]"#, "row 2: expected an object like row 1, got a list"),
         (r#"{"instances": [[1, ""]]}"#, "row 1: expected an object with the model's fields (age, plan, id)"),
@@ -395,7 +395,7 @@ fn a_row_that_is_a_list_goes_to_the_matrix() {
         assert_eq!(tensors(predict(body, &model).unwrap().request), [expected], "{body}");
     }
     let error = predict("[[1, 2, 3]]", &model).unwrap_err();
-    assert_eq!(error, "row 1, field 'x': expected a list of 2 whole numbers, got a list of 3 values");
+    assert_eq!(error, "row 1, field 'x': expected a list of 2 integers, got a list of 3 values");
 }
 
 #[test]

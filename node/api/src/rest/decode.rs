@@ -346,7 +346,7 @@ mod tests {
                 input(r#","parameters":{"shared_memory_region":"r"}"#),
                 "input 'x': shared memory is not supported",
             ),
-            (input(r#","data":[1.5]"#), "input 'x': a value is no whole number, UINT8 needs one"),
+            (input(r#","data":[1.5]"#), "input 'x': a value is not an integer, which UINT8 requires"),
             (r#"{"inputs":[],"parameters":{"k":[1]}}"#.to_owned(), "parameter 'k'"),
             (r#"{"inputs":[],"parameters":{"binary_data_output":1}}"#.to_owned(), "binary_data_output"),
         ];

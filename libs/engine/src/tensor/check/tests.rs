@@ -231,7 +231,7 @@ fn bytes_framing_is_checked() {
     let request = raw_request(vec![(input("x", "BYTES", &[2, 1]), b"\x01\0\0\0a\x05\0\0\0b")]);
     assert_eq!(
         refusal(&one(DataType::Bytes, &[-1, 1]), request),
-        "wrong raw contents of BYTES input 'x' for model 'm': element 1 says it has 5 bytes, but 1 are left"
+        "wrong raw contents of BYTES input 'x' for model 'm': element 1 declares 5 bytes, but 1 are left"
     );
 }
 
