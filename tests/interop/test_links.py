@@ -92,6 +92,10 @@ class LinksTest(unittest.TestCase):
             ]
         )
 
+    def test_every_link_that_a_release_has_published_still_works(self):
+        links = [line.partition("#") for line in (ROOT / "tests/released/links.txt").read_text().split()]
+        self.assert_none([f"{page}#{anchor}" for page, _, anchor in links if not exists(ROOT / page, anchor)])
+
     def test_every_page_can_be_reached_from_the_index(self):
         for folder in ROOT / "docs", ROOT / "design":
             pages = {file for file in repository_files() if file.suffix == ".md" and file.is_relative_to(folder)}
