@@ -20,11 +20,11 @@ const AUTHORITY: &str = "Starling";
 pub enum BadCertificate {
     #[error("{} holds no {what} in PEM: {reason}", file.display())]
     NotPem { file: std::path::PathBuf, what: &'static str, reason: String },
-    #[error("the certificate and its key are of no use: {0}")]
+    #[error("the certificate and its key cannot be used: {0}")]
     Unusable(rustls::Error),
-    #[error("no {0} can be made: {1}")]
+    #[error("cannot create the {0}: {1}")]
     NotMade(&'static str, String),
-    #[error("there is no TLS here: {0}")]
+    #[error("cannot set up TLS: {0}")]
     NoTls(rustls::Error),
 }
 

@@ -31,7 +31,7 @@ struct Item {
 
 /// A request id is a string, but tables and their exports often hold it as a number.
 #[derive(Debug, Deserialize)]
-#[serde(untagged, expecting = "'request_id' must be a string or a whole number")]
+#[serde(untagged, expecting = "'request_id' must be a string or an integer")]
 enum RequestId {
     Text(String),
     Number(i64),
@@ -114,7 +114,7 @@ fn item_of(item: Item, defaults: &ItemDefaults) -> Result<FeedbackItem, String> 
     outcomes.extend(item.label.map(Said::Label));
     outcomes.extend(item.flag.map(Said::Flag));
     if outcomes.len() > 1 {
-        return Err("only one of 'value', 'label' and 'flag' may be there".to_owned());
+        return Err("only one of 'value', 'label' and 'flag' may be set".to_owned());
     }
     let observed_unix_us = match item.observed_at {
         None => 0,
@@ -144,7 +144,7 @@ fn item_id(written: &RawValue) -> Option<String> {
 fn in_words(error: &serde_json::Error) -> String {
     match error.classify() {
         serde_json::error::Category::Data => python_json::without_value(error),
-        _ => format!("it is no JSON object: {error}"),
+        _ => format!("it is not a JSON object: {error}"),
     }
 }
 
@@ -192,12 +192,12 @@ mod tests {
     #[test]
     fn what_is_wrong_is_named() {
         let invalid = |text: &str| item_of_text(text).unwrap_err().to_string();
-        assert!(invalid("cat").starts_with("it is no JSON object"), "{}", invalid("cat"));
+        assert!(invalid("cat").starts_with("it is not a JSON object"), "{}", invalid("cat"));
         assert!(invalid("{\"value\": 1}").contains("missing field `decision`"));
         assert!(invalid("{\"decision\": \"A\", \"reward\": 1}").contains("unknown field `reward`"));
         assert_eq!(
             invalid("{\"decision\": \"A\", \"value\": 1, \"label\": \"cat\"}"),
-            "only one of 'value', 'label' and 'flag' may be there"
+            "only one of 'value', 'label' and 'flag' may be set"
         );
         assert!(
             invalid("{\"decision\": \"A\", \"value\": \"cat\"}")

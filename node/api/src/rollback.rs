@@ -11,7 +11,9 @@ pub const LOST: &str = "lost";
 pub fn summary(Rollback { version, availability, reason, alerts, .. }: &Rollback) -> String {
     let state = match availability.as_str() {
         LOADABLE => "loadable: it is loaded before the traffic moves".to_owned(),
-        IN_PLACE => "loadable only in the place of the live version: requests wait for its load".to_owned(),
+        IN_PLACE => {
+            "loadable only as a replacement for the live version: requests wait for its load".to_owned()
+        }
         LOST => format!("lost: {reason}"),
         other => other.to_owned(),
     };

@@ -67,7 +67,7 @@ fn attribute(path: &str, wire: Option<&AttributeWire>) -> Result<Attribute, Stat
                 Ok(_) => Ok(Attribute::Metadata(name)),
                 Err(_) => Err(wrong(
                     &path,
-                    format!("'{name}' is no name of metadata, such as x-country or user-agent"),
+                    format!("'{name}' is not a metadata name, such as x-country or user-agent"),
                 )),
             }
         }
@@ -82,7 +82,7 @@ fn test(path: &str, wire: Option<&TestWire>) -> Result<Test, Status> {
             let path = format!("{path}.in");
             if list.texts.is_empty() || list.texts.len() > TEXTS_MAX {
                 let count = list.texts.len();
-                return Err(wrong(&path, format!("has {count} texts and must have 1 to {TEXTS_MAX}")));
+                return Err(wrong(&path, format!("has {count} values and must have 1 to {TEXTS_MAX}")));
             }
             Ok(Test::In(each(&path, &list.texts, |path, text| bounded(path, text))?))
         }
@@ -262,14 +262,14 @@ mod tests {
             ),
             (
                 with_condition(condition(parameter(), TestWire::In(TextList::default()))),
-                "rules[0].when[0].in: has 0 texts and must have 1 to 64",
+                "rules[0].when[0].in: has 0 values and must have 1 to 64",
             ),
             (
                 with_condition(condition(
                     AttributeWire::Metadata("x country".into()),
                     TestWire::Equals("de".into()),
                 )),
-                "rules[0].when[0].metadata: 'x country' is no name of metadata",
+                "rules[0].when[0].metadata: 'x country' is not a metadata name",
             ),
             (
                 with_condition(RequestCondition { attribute: None, ..gold() }),

@@ -20,9 +20,9 @@ pub fn lines(route: &Route) -> Vec<String> {
 fn fence_lines(of_route: &RouteFence) -> Vec<String> {
     let mut lines = vec![fence(of_route.when_cut_off())];
     if !of_route.next.is_empty() {
-        lines.push(format!("next {}, once every node can go by it", weights(&of_route.next)));
+        lines.push(format!("next {}, once every node can apply it", weights(&of_route.next)));
     } else if !of_route.settled {
-        lines.push("some nodes may still go by what was before".to_owned());
+        lines.push("some nodes may still use the previous route".to_owned());
     }
     lines.extend(waits_for(of_route).into_iter().map(|line| format!("waits for {line}")));
     lines
@@ -140,7 +140,7 @@ mod tests {
             fence_lines(&fence),
             [
                 "a fence: a node that loses contact with the cluster rejects requests",
-                "next v2=100%, once every node can go by it",
+                "next v2=100%, once every node can apply it",
                 "waits for node 1003: it has not applied entry 57 yet",
             ]
         );

@@ -25,7 +25,9 @@ impl Unsupported {
                 "shared memory is not supported: a request may run on another node; send the contents in raw_input_contents, over REST as binary tensor data"
             }
             Self::Trace => {
-                "trace settings are not supported: every answer names its request in x-request-id, as do the log lines of the request, and its decision in the parameter starling_decision, which `starling explain` takes"
+                "trace settings are not supported: every response names its request in x-request-id, as \
+                 do the log lines of the request, and its prediction id in the parameter \
+                 starling_decision, which `starling explain` takes"
             }
             Self::Logging => {
                 "log settings cannot be changed over the wire: set log_level and log_format where the node is started"

@@ -30,7 +30,7 @@ pub fn traffic_hint(model: &Model, label: &str) -> Option<String> {
     let now = format!("the traffic of {name} goes to {}", weights(&route.weights));
     if !route.owner.is_empty() {
         let owner = &route.owner;
-        return Some(format!("{now}, as rollout {owner} has it: `starling rollout status {owner}` shows it"));
+        return Some(format!("{now}, as set by rollout {owner}: `starling rollout status {owner}` shows it"));
     }
     let all = format!("`starling route set {name} {label}=100` gives {label} all of it");
     // The hint must not suggest a split between embedding models.
@@ -84,7 +84,7 @@ mod tests {
                 &[("v1", 100)],
                 "nightly",
                 Some(
-                    "the traffic of digits goes to v1=100%, as rollout nightly has it: `starling rollout status nightly` shows it",
+                    "the traffic of digits goes to v1=100%, as set by rollout nightly: `starling rollout status nightly` shows it",
                 ),
             ),
         ] {

@@ -98,8 +98,7 @@ impl LocalArtifact {
 
     /// The files of a version that the service with this name answers.
     pub fn from_remote(name: &str, spec: &VersionSpec, folder: &Path) -> Result<Self, CliError> {
-        let unwritten =
-            |error: io::Error| CliError::Local(format!("no temporary file can be written: {error}"));
+        let unwritten = |error: io::Error| CliError::Local(format!("cannot write a temporary file: {error}"));
         let own = TempDir::new().map_err(unwritten)?;
         let text = serde_json::json!(RemoteFile { remote: name.to_owned() }).to_string();
         std::fs::write(own.path().join(REMOTE_FILE), text).map_err(unwritten)?;
@@ -169,7 +168,8 @@ impl LocalArtifact {
             && contents.file(MODEL_CONFIG).is_none()
             && !has_text_step(&contents, options)
         {
-            let reason = "--pooling and --prompt are for models that read texts, in folders as Hugging Face has them; so are --task and --max-tokens";
+            let reason = "--pooling and --prompt are for text models in Hugging Face folders; so are --task and \
+             --max-tokens";
             return Err(CliError::Local(reason.to_owned()));
         }
         let known = match contents.file(OPTIONS_FILE) {
@@ -188,7 +188,7 @@ impl LocalArtifact {
         let text = Value::Object(merged).to_string();
         let file = NamedTempFile::new()
             .and_then(|mut file| file.write_all(text.as_bytes()).map(|()| file))
-            .map_err(|error| CliError::Local(format!("no temporary file can be written: {error}")))?;
+            .map_err(|error| CliError::Local(format!("cannot write a temporary file: {error}")))?;
         contents.add(OPTIONS_FILE, file.path());
         Ok(Self {
             unused: self.unused,
@@ -222,7 +222,7 @@ impl LocalArtifact {
         let name =
             name.ok_or_else(|| refuse("must end in .csv, .tsv, .parquet, .ndjson, .jsonl or .xlsx"))?;
         if !table.is_file() {
-            return Err(refuse("is no file"));
+            return Err(refuse("is not a file"));
         }
         contents.add_sample_predictions(&name, table);
         let Self { source, sha256, size_bytes, .. } = Self::new(Source::Bundle(contents))?;
@@ -364,7 +364,7 @@ fn source_of(
         // The code of an MLflow model is called like that too.
         let has_own = !has_steps && path.join("model.py").is_file() && !path.join("MLmodel").is_file();
         if !takes_one || has_own {
-            let reason = "says itself what its requests look like; leave the sample out";
+            let reason = "defines its own inputs; leave the sample out";
             return Err(CliError::Local(format!("{} {reason}", path.display())));
         }
         contents.add_sample(sample_name(sample)?, sample);
@@ -382,12 +382,12 @@ fn sample_name(sample: &Path) -> Result<&'static str, CliError> {
             "{} must end in .csv or .json, or in .tsv, .parquet, .ndjson, .jsonl or .xlsx",
             sample.display()
         ))),
-        (_, false) => Err(CliError::Local(format!("{} is no file", sample.display()))),
+        (_, false) => Err(CliError::Local(format!("{} is not a file", sample.display()))),
     }
 }
 
 const OF_A_HUB: &str =
-    "; what is pushed is a file or folder here: `--from hf:OWNER/NAME/FILE` gets one from Hugging Face";
+    "; a push takes a local file or folder: `--from hf:OWNER/NAME/FILE` gets one from Hugging Face";
 
 /// Says how to push what is not on this machine. Empty if the path looks like a mistyped one.
 fn where_it_may_be(path: &Path) -> String {
@@ -509,7 +509,7 @@ mod tests {
             .with_options(&settings)
             .err()
             .unwrap();
-        assert!(refused.to_string().starts_with("--pooling and --prompt are for models that read texts"));
+        assert!(refused.to_string().starts_with("--pooling and --prompt are for text models"));
     }
 
     #[test]
@@ -520,11 +520,11 @@ mod tests {
         std::fs::write(folder.path().join("model.py"), "").unwrap();
         for path in [testdata("matmul.onnx"), folder.path().to_owned()] {
             let refused = LocalArtifact::with_sample(&path, &[], Some(&sample)).err().unwrap().to_string();
-            assert!(refused.ends_with("what its requests look like; leave the sample out"), "{refused}");
+            assert!(refused.ends_with("defines its own inputs; leave the sample out"), "{refused}");
         }
         assert_eq!(sample_name(&sample).ok(), Some("sample.csv"));
         let endings = "must end in .csv or .json, or in .tsv, .parquet, .ndjson, .jsonl or .xlsx";
-        for (name, problem) in [("model.py", endings), ("none.json", "is no file")] {
+        for (name, problem) in [("model.py", endings), ("none.json", "is not a file")] {
             let refused = sample_name(&folder.path().join(name)).err().unwrap().to_string();
             assert!(refused.ends_with(problem), "{refused}");
         }

@@ -38,7 +38,7 @@ pub enum ClusterSubcommand {
 
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
-    /// Also check the model files on every node. A damaged file is fetched again from another node, and the
+    /// Also check the model files on every node. A corrupt file is fetched again from another node, and the
     /// exit code is 1
     #[arg(long)]
     deep: bool,
@@ -46,7 +46,7 @@ pub struct VerifyArgs {
     output: OutputArgs,
 }
 
-/// How to show it.
+/// Output options.
 #[derive(Debug, Args)]
 pub struct OutputArgs {
     /// Output format
@@ -74,7 +74,7 @@ async fn backup(server: &str, path: &Path, allow_missing: bool) -> Result<(), Cl
     let mut parts = admin(server).await?.backup(BackupRequest {}).await?.into_inner();
     let first = parts.message().await?.and_then(|message| message.part);
     let Some(Part::Header(header)) = first else {
-        return Err(ClientError::Lost("the answer has no beginning".to_owned()).into());
+        return Err(ClientError::Lost("the node's response has no header".to_owned()).into());
     };
     for missing in &header.missing {
         output::remark(&format!("warning: no node that can be reached has the file of {missing}"));
@@ -98,7 +98,7 @@ async fn backup(server: &str, path: &Path, allow_missing: bool) -> Result<(), Cl
         return output::print_done(&format!("everything up to log index {index} is in {path}"));
     }
     let written =
-        format!("{path} is an incomplete backup of log index {index}: it lacks what the warnings name");
+        format!("{path} is an incomplete backup of log index {index}: the warnings list the missing data");
     if allow_missing {
         output::print_done(&written)
     } else {
@@ -176,7 +176,7 @@ async fn verify(server: &str, deep: bool, format: OutputFormat) -> Result<(), Cl
     }
     if deep && format == OutputFormat::Table {
         let files: u32 = answer.digests.iter().map(|node| node.files_checked).sum();
-        output::print_line(&format!("all {files} model files on them are what they were"))?;
+        output::print_line(&format!("all {files} model files match their checksums"))?;
     }
     Ok(())
 }

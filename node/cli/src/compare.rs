@@ -76,7 +76,7 @@ async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
     let notes = Vec::from_iter(refused(&skipped).into_iter().chain(left_out(&skipped)));
     if found.rows == 0 {
         let reason = if notes.is_empty() {
-            "the inference log has no answered request that matches --last and --where".to_owned()
+            "the inference log has no successful request that matches --last and --where".to_owned()
         } else {
             notes.join("; ")
         };
@@ -118,7 +118,7 @@ pub(super) async fn dropped_names(
     match inputs.find(|input| hashed.contains(input.name.as_str())) {
         None => Ok(Some(dropped)),
         Some(input) => Err(CliError::No(format!(
-            "the input '{}' is recorded as a hash only, so that nothing can be asked again",
+            "the input '{}' is logged only as a hash, so the requests cannot be replayed",
             input.name
         ))),
     }
@@ -126,7 +126,7 @@ pub(super) async fn dropped_names(
 
 fn show(found: &Differences, model: &str, one: &str, other: &str) -> Result<(), CliError> {
     let rows = HumanCount(found.rows);
-    output::print_line(&format!("{model} {one} and {other}, asked the same {rows} rows"))?;
+    output::print_line(&format!("{model} {one} and {other}, compared on the same {rows} rows"))?;
     let line = |(name, of): (&String, &OutputDifferences)| {
         let part = of.rows as f64 / found.rows as f64 * 100.0;
         let mean = of.sum / found.rows as f64;
@@ -142,7 +142,7 @@ fn show(found: &Differences, model: &str, one: &str, other: &str) -> Result<(), 
         found.outputs.iter().map(line).collect(),
     )?;
     if !found.largest.is_empty() {
-        output::print_line("\nThey differ most in these decisions:")?;
+        output::print_line("\nThey differ most in these predictions:")?;
         let line = |(by, decision): &(f64, String)| vec![decision.clone(), format!("{by:.4}")];
         output::print_table(&["decision", "by"], found.largest.iter().map(line).collect())?;
     }
@@ -152,7 +152,9 @@ fn show(found: &Differences, model: &str, one: &str, other: &str) -> Result<(), 
 /// Returns the answer of the cluster's record in a temporary file, which is deleted on drop. It has NaN where
 /// that was sent.
 pub(super) async fn recorded(server: &str, sql: String) -> Result<NamedTempFile, CliError> {
-    let invalid = |error: std::io::Error| CliError::Local(format!("no room for the recorded rows: {error}"));
+    let invalid = |error: std::io::Error| {
+        CliError::Local(format!("cannot create a temporary file for the logged rows: {error}"))
+    };
     let mut file = tempfile::Builder::new().suffix(".parquet").tempfile().map_err(invalid)?;
     let take = |chunk: &[u8]| file.write_all(chunk).map_err(invalid);
     let request = QueryRequest { sql, format: AnswerFormat::Parquet.into(), keep_nan: true };

@@ -36,7 +36,7 @@ pub struct CompileArgs {
     /// Rows like those that the model was trained on, as for `starling model push`
     #[arg(long, value_name = "FILE")]
     sample: Option<PathBuf>,
-    /// The predictions that the training has made for the rows of the sample, as for `starling model push`
+    /// The predictions made during training for the rows of the sample, as for `starling model push`
     #[arg(long, value_name = "FILE")]
     sample_predictions: Option<PathBuf>,
     /// The steps of a pipeline that were pickled separately, as for `starling model push`
@@ -64,8 +64,8 @@ async fn compile(args: &CompileArgs) -> Result<(), CliError> {
     {
         return Err(CliError::Local("--output names the model itself; choose another file".to_owned()));
     }
-    let folder =
-        tempfile::tempdir().map_err(|error| CliError::Local(format!("no room for the model: {error}")))?;
+    let folder = tempfile::tempdir()
+        .map_err(|error| CliError::Local(format!("cannot create temporary files for the model: {error}")))?;
     let name = model.to_string();
     let path = folder.path().join("model");
     let artifact = LocalArtifact::read_with_options(&model.path, &[], args.sample.as_deref(), &options)

@@ -50,7 +50,7 @@ pub struct EventsArgs {
     output: OutputFormat,
 }
 
-/// How long events are kept, and so what they are about.
+/// The class of an event, which determines its retention.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum EventClass {
     Audit,

@@ -74,9 +74,9 @@ fn lines(answer: &Explanation) -> Vec<String> {
 fn headline(answer: &Explanation) -> String {
     let Explanation { model, version, epoch, propensity, .. } = answer;
     if version.is_empty() {
-        return format!("model {model}: the version that the request named, at epoch {epoch}");
+        return format!("model {model}: the version that the request named, at revision {epoch}");
     }
-    let mut line = format!("model {model}: version {version} at epoch {epoch}, propensity {propensity}");
+    let mut line = format!("model {model}: version {version} at revision {epoch}, propensity {propensity}");
     if !answer.rollout.is_empty() {
         line.push_str(&format!(", rollout {}", answer.rollout));
     }
@@ -108,7 +108,7 @@ mod tests {
         assert_eq!(
             lines(&answer),
             [
-                "model digits: version v2 at epoch 12, propensity 0.2, rollout ab, arm treatment",
+                "model digits: version v2 at revision 12, propensity 0.2, rollout ab, arm treatment",
                 "  1. first",
                 "  2. second"
             ]

@@ -11,7 +11,7 @@ use super::{CliError, output};
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Needs a Python that can load the model, with the packages torch, transformers,
-onnx and onnxruntime. The graph is written only if it answers as PyTorch does.
+onnx and onnxruntime. The graph is written only if it predicts as PyTorch does.
 
 Example: starling model export-onnx ./Qwen3-Embedding-0.6B/")]
 pub struct ExportOnnxArgs {

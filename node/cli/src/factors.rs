@@ -13,7 +13,7 @@ use starling_proto::admin::{
 use super::CliError;
 use super::output::{self, OutputFormat};
 
-/// Of which model.
+/// Arguments of `starling factors`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Replays requests from the inference log and averages the size of their SHAP

@@ -36,7 +36,7 @@ pub enum CliError {
     #[error("interrupted; {0}")]
     Interrupted(&'static str),
     /// The reader of the output has gone, as with `| head`. No message is printed.
-    #[error("nobody reads the answer any more")]
+    #[error("the output was closed")]
     NobodyReads,
 }
 
@@ -123,7 +123,7 @@ mod tests {
     fn a_connection_that_breaks_is_no_refusal() {
         let lost = broken(std::io::Error::from(std::io::ErrorKind::ConnectionReset));
         assert_eq!(lost.code(), 3);
-        assert!(lost.to_string().contains("was lost before it had answered: connection reset"), "{lost}");
+        assert!(lost.to_string().contains("was lost before it responded: connection reset"), "{lost}");
         assert!(lost.is_transient());
         assert_eq!(broken(tonic::TimeoutExpired(())).code(), 6);
         assert!(!CliError::from(tonic::Status::failed_precondition("x")).is_transient());

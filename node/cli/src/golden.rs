@@ -97,7 +97,7 @@ fn tensor(name: &str, datatype: &str, shape: &[i64], raw: &[u8]) -> Result<Value
     let data = nested_json::to_json_with_names(raw, datatype, shape)
         .map_err(|reason| format!("tensor '{name}': {reason}"))?;
     if datatype == "BYTES" && starling_tensors::media::binary_elements(raw) > 0 {
-        return Err(format!("tensor '{name}' holds bytes that are no UTF-8, which JSON cannot say"));
+        return Err(format!("tensor '{name}' holds bytes that are not UTF-8, which JSON cannot represent"));
     }
     Ok(json!({ "name": name, "datatype": datatype, "shape": shape, "data": data }))
 }
@@ -126,6 +126,6 @@ mod tests {
     #[test]
     fn what_json_cannot_say_is_refused() {
         let refused = tensor("label", "BYTES", &[1], b"\x01\0\0\0\xff").unwrap_err();
-        assert_eq!(refused, "tensor 'label' holds bytes that are no UTF-8, which JSON cannot say");
+        assert_eq!(refused, "tensor 'label' holds bytes that are not UTF-8, which JSON cannot represent");
     }
 }

@@ -144,7 +144,7 @@ async fn look(server: &str, name: &str, id: &str, wait: bool) -> Result<RunView,
         };
         let Some(seen) = RunView::named(&job, &id) else {
             return Err(CliError::No(format!(
-                "run {id} of job {name} is forgotten; later runs took its place"
+                "run {id} of job {name} is no longer in the history; later runs have replaced it"
             )));
         };
         if wait && !seen.run.replaced_by.is_empty() {

@@ -130,7 +130,7 @@ Exit codes:
   5    rejected by the cluster
   6    timed out
   7    a rollout was rolled back, aborted or undone
-  8    a rollout is held or paused, and needs a person's decision
+  8    a rollout is held or paused, and needs a user's decision
   130  interrupted
   141  the output was closed early, as by `| head`";
 
@@ -149,16 +149,16 @@ enum CliCommand {
     Predict(predict::PredictArgs),
     /// Run batch inference on files, databases or Kafka topics
     Run(Box<RunArgs>),
-    /// Do what a node asks for, for a job
+    /// Worker process for a job
     #[command(hide = true)]
     Work,
-    /// The same, for the inference log
+    /// Worker process for the inference log
     #[command(hide = true)]
     RecordWork,
-    /// The same, to explain recorded answers
+    /// Worker process that explains logged predictions
     #[command(hide = true)]
     ExplainWork,
-    /// The same, to check the output schemas of a stream
+    /// Worker process that checks the output schemas of a stream
     #[command(hide = true)]
     SchemaCheckWork,
     /// Query the inference log with SQL

@@ -90,7 +90,10 @@ fn about_versions(error: RowsError) -> CliError {
 
 pub(super) fn refused(skipped: &Skipped) -> Option<String> {
     let first = skipped.refusal.as_ref()?;
-    Some(format!("{} rows could not be asked of both. The first: {first}", HumanCount(skipped.refused)))
+    Some(format!(
+        "{} rows could not be scored by both versions. The first: {first}",
+        HumanCount(skipped.refused)
+    ))
 }
 
 pub(super) fn left_out(skipped: &Skipped) -> Option<String> {

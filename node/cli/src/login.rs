@@ -17,7 +17,7 @@ use super::{CliError, output};
 /// Tokens of identity providers are long, because they name all groups of a user.
 const TOKEN_BYTES_MAX: u64 = 64 << 10;
 
-/// Where to log in.
+/// Arguments of `starling login`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -8,7 +8,7 @@ use starling_proto::admin::{ListRequest, LogsRequest, LogsResponse};
 
 use super::{CliError, duration, output};
 
-/// Whose, and which.
+/// Arguments of `starling logs`.
 #[derive(Debug, Args)]
 #[command(after_help = "Example: starling logs --node 1003 --model digits --since 10m --follow")]
 pub struct LogsArgs {
@@ -41,7 +41,7 @@ pub async fn run(server: &str, args: LogsArgs) -> Result<(), CliError> {
         let request = ListRequest { model: String::new(), stale: true };
         let nodes = client.list_nodes(request).await?.into_inner().nodes;
         let node = nodes.into_iter().find(|node| node.node_id == id).ok_or_else(|| {
-            let text = format!("node {id} is not a member; `starling get nodes` lists who is");
+            let text = format!("node {id} is not a member; `starling get nodes` lists the members");
             CliError::from(tonic::Status::not_found(text))
         })?;
         client = admin_at(server, &node.grpc_address).await?;

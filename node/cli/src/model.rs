@@ -90,7 +90,7 @@ pub struct PushArgs {
     #[arg(long, value_name = "SOURCE", conflicts_with = "file")]
     // Parsed later, because the error of clap would repeat an address with its password.
     from: Option<String>,
-    /// Push a version that another service answers. This is the name of the service's `Remote` document
+    /// Push a version that another service serves. This is the name of the service's `Remote` document
     #[arg(long, value_name = "NAME", conflicts_with_all = ["file", "from"])]
     remote: Option<String>,
     /// Allow a Python model from Hugging Face or a web server to run its code on the nodes
@@ -148,7 +148,7 @@ async fn push(server: &str, args: &PushArgs) -> Result<(), CliError> {
         return push_file(server, args, &LocalCopy::at(Path::new(""))).await;
     }
     // Dropping the work deletes the fetched files.
-    let left = "it may be pushed all the same: `starling get versions` shows it";
+    let left = "the version may have been pushed anyway: `starling get versions` shows it";
     if let Some(steps) = StepArguments::parse(&args.file, args.version.all_options().has_steps())? {
         let push = async {
             let copy = steps.gather(args.trust_code).await?;

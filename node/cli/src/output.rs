@@ -39,7 +39,7 @@ static IS_STDOUT_RESERVED: AtomicBool = AtomicBool::new(false);
 /// The output of a command that reports its progress.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub enum ProgressFormat {
-    /// Lines for people
+    /// Human-readable lines
     #[default]
     Text,
     /// One JSON document at the end. The lines go to stderr
@@ -74,7 +74,7 @@ pub fn print_document<T: Serialize>(format: OutputFormat, answer: &T) -> Result<
             serde_json::to_string_pretty(answer).map_err(|error| error.to_string())
         }
     };
-    let text = text.map_err(|reason| CliError::Local(format!("the answer cannot be written: {reason}")))?;
+    let text = text.map_err(|reason| CliError::Local(format!("the response cannot be written: {reason}")))?;
     IS_STDOUT_RESERVED.store(false, Ordering::Relaxed);
     print_line(text.trim_end())
 }
@@ -190,7 +190,7 @@ pub fn require_replaceable(path: &Path) -> Result<(), CliError> {
     let is_opened = fs::read_link(path).is_ok_and(|to| to.starts_with("/proc"));
     match fs::metadata(path) {
         Ok(found) if is_opened || !(found.is_file() || found.is_dir()) => Err(CliError::Local(format!(
-            "{}: it is a device or a pipe, and a file would take its place",
+            "{}: it is a device or a pipe, and a file would replace it",
             path.display()
         ))),
         _ => Ok(()),

@@ -64,7 +64,7 @@ pub async fn download(
     let mut parts = admin(server).await?.pull_version(request).await?.into_inner();
     let first = parts.message().await?.and_then(|message| message.part);
     let Some(Part::Header(header)) = first else {
-        return Err(ClientError::Lost("the answer has no beginning".to_owned()).into());
+        return Err(ClientError::Lost("the node's response has no header".to_owned()).into());
     };
     let bar = progress_bar(header.size_bytes, &format!("{model} {}", header.label));
     let mut hasher = Sha256::new();
@@ -78,7 +78,7 @@ pub async fn download(
     }
     bar.finish_and_clear();
     if hex::encode(hasher.finalize()) != header.sha256 {
-        return Err(ClientError::Lost("other bytes came than were pushed".to_owned()).into());
+        return Err(ClientError::Lost("the downloaded file does not match its checksum".to_owned()).into());
     }
     Ok(header)
 }

@@ -149,7 +149,7 @@ fn require_trust(source: &ModelSource, kind: Option<ModelKind>, is_trusted: bool
     if is_trusted || !is_public || has_no_code {
         return Ok(());
     }
-    let advice = "which would run on the nodes, with all their rights. --trust-code lets it";
+    let advice = "which would run on the nodes, with all their rights. --trust-code allows that";
     Err(CliError::Local(format!("{source} may have code of its own, {advice}")))
 }
 

@@ -44,7 +44,7 @@ pub struct QueryArgs {
 pub async fn run(server: &str, args: QueryArgs) -> Result<(), CliError> {
     if args.output == AnswerFormat::Parquet && std::io::stdout().is_terminal() {
         return Err(CliError::Local(
-            "Parquet is no text: write it to a file with > answer.parquet".to_owned(),
+            "Parquet is a binary format: write it to a file with > result.parquet".to_owned(),
         ));
     }
     let query = QueryRequest { sql: args.sql, format: args.output.into(), keep_nan: false };
@@ -87,7 +87,7 @@ AND and OR, match values that were logged as hashes or with another type too.
 Example: starling forget churn --where \"inputs.customer_id = 'c-17'\"";
 const OUT_OF_REACH: &str = "not searched: versions and unfinished uploads that a bucket keeps, disks of removed nodes, the logs of nodes, outputs and quarantine files of jobs, exports and topics";
 
-/// Whose rows.
+/// Arguments of `starling forget`.
 #[derive(Debug, Args)]
 #[command(after_help = FORGETTING)]
 pub struct ForgetArgs {

@@ -118,7 +118,7 @@ pub fn too_old(flag: &str) -> CliError {
 /// No cell becomes a formula in a spreadsheet.
 pub fn print_csv(columns: &[&str], rows: &[Vec<String>]) -> Result<(), CliError> {
     let failed =
-        |error: &dyn std::error::Error| CliError::Local(format!("the answer cannot be written: {error}"));
+        |error: &dyn std::error::Error| CliError::Local(format!("the response cannot be written: {error}"));
     let mut writer = csv::Writer::from_writer(Vec::new());
     writer.write_record(columns).map_err(|error| failed(&error))?;
     for row in rows {

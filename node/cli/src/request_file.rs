@@ -152,7 +152,7 @@ fn build_request(
         return Ok(json_rows::read(text.as_bytes(), &schema, Dialect::CommandLine)?.request);
     }
     let document: RequestDocument = serde_json::from_value(document)
-        .map_err(|error| format!("this is no request of the protocol: {error}"))?;
+        .map_err(|error| format!("this is not an Open Inference Protocol request: {error}"))?;
     let mut request = ModelInferRequest {
         id: document.id.unwrap_or_default(),
         parameters: parameters(document.parameters)?,
@@ -207,8 +207,8 @@ fn names(signature: &[TensorMetadata]) -> String {
 }
 
 fn nothing_known() -> String {
-    "the server does not say what the model takes; write a request of the protocol, with name, datatype, \
-     shape and data of each input"
+    "the server does not report the model's inputs; write an Open Inference Protocol request, with name, \
+     datatype, shape and data of each input"
         .to_owned()
 }
 
@@ -440,7 +440,7 @@ mod tests {
         assert_eq!((&request.inputs[0].name[..], &request.inputs[0].shape[..]), ("x", &[1, 2][..]));
         for document in [json!([1]), json!({"x": [1]}), json!({"inputs": [{"name": "x", "data": [1]}]})] {
             let refused = build(document, &[]).unwrap_err();
-            assert!(refused.starts_with("the server does not say what the model takes"), "{refused}");
+            assert!(refused.starts_with("the server does not report the model's inputs"), "{refused}");
         }
     }
 
@@ -449,7 +449,7 @@ mod tests {
         let known = signature(&[("x", "FP32", &[-1, 2])]);
         for (document, reason) in [
             (json!({"y": [1]}), "field 'y': the model has no such field; it has x"),
-            (json!({"inputs": 1}), "this is no request of the protocol: "),
+            (json!({"inputs": 1}), "this is not an Open Inference Protocol request: "),
             (json!({"inputs": [{"data": [1]}]}), "missing field `name`"),
             (json!({"inputs": [{"name": "x"}]}), "input 'x' has no data"),
             (

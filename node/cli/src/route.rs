@@ -25,13 +25,13 @@ pub enum RouteSubcommand {
     Fence(FenceArgs),
 }
 
-/// Whose switches, and what a node does that is cut off.
+/// Arguments of `starling route fence`.
 #[derive(Debug, Args)]
 #[command(after_help = "Example: starling route fence digits refuse")]
 pub struct FenceArgs {
     /// Name of the model
     model: String,
-    /// What a node does while it is cut off from the cluster
+    /// What a node does while it is partitioned from the cluster
     #[arg(value_enum, value_name = "WHEN_CUT_OFF", default_value_t)]
     fence: FenceWord,
     /// How long to wait for the change to reach every node
@@ -53,7 +53,7 @@ enum FenceWord {
     Off,
 }
 
-/// Whose route.
+/// Arguments of `starling route show`.
 #[derive(Debug, Args)]
 #[command(after_help = "Rules and shadows are set in a Model manifest, with `starling apply`.")]
 pub struct ShowArgs {

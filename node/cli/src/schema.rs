@@ -8,7 +8,7 @@ use starling_control::suggestions::did_you_mean;
 
 use super::{CliError, apply, output};
 
-/// Of which kind.
+/// Arguments of `starling schema`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Example: starling schema > starling.schema.json

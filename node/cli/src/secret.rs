@@ -43,6 +43,7 @@ fn make(file: &Path) -> Result<(), CliError> {
 }
 
 fn known() -> Result<Vec<ClusterSecret>, CliError> {
-    let missing = "there is no secret in ./starling-data: say where it is with STARLING_SECRET_FILE, or STARLING_DATA_DIR";
+    let missing = "there is no secret in ./starling-data: set its location with STARLING_SECRET_FILE, or \
+     STARLING_DATA_DIR";
     secrets()?.map(|known| known.secrets).ok_or_else(|| CliError::Local(missing.to_owned()))
 }

@@ -63,7 +63,7 @@ pub async fn run(server: &str, args: StatusArgs) -> Result<(), CliError> {
 }
 
 async fn wait_until_healthy(server: &str, args: &StatusArgs) -> Result<(), CliError> {
-    let mut last = Err(CliError::TimedOut("the node has not answered".to_owned()));
+    let mut last = Err(CliError::TimedOut("the node has not responded".to_owned()));
     let poll = async {
         loop {
             match ask(server).await {

@@ -49,7 +49,7 @@ impl Argument {
         }
         let (location, suffix) = text.split_at(text.find('#').unwrap_or(text.len()));
         let source = push_from::source_in(Path::new(location))?.ok_or_else(|| {
-            CliError::Local(format!("{text} is no file; several arguments are the steps of a pipeline"))
+            CliError::Local(format!("{text} is not a file; several arguments are the steps of a pipeline"))
         })?;
         Ok(Self { location: location.to_owned(), suffix: suffix.to_owned(), source: Some(source) })
     }
@@ -149,7 +149,7 @@ fn files_of(path: &Path, name: &str) -> Result<Vec<(PathBuf, PathBuf)>, BundleEr
         }
         _ if path.is_dir() => {
             return Err(BundleError::NoModel(
-                "it is no file, and only a text model's folder can be a step".to_owned(),
+                "it is not a file, and only a text model's folder can be a step".to_owned(),
             ));
         }
         _ => vec![(name.into(), path.to_owned())],

@@ -67,7 +67,8 @@ async fn poll(
         }
         if ready_at.is_none() && Instant::now() >= deadline {
             return Err(CliError::TimedOut(format!(
-                "version '{wanted}' of model '{model}' was not ready within {} s; `starling get versions {model}` says where it is loaded, `--timeout` waits longer",
+                "version '{wanted}' of model '{model}' was not ready within {} s; \
+                 `starling get versions {model}` shows where it is loaded, `--timeout` waits longer",
                 timeout.as_secs()
             )));
         }

@@ -150,7 +150,7 @@ impl DataPlane {
         self.end_connections.cancel();
         let joined = join(self.cores);
         if tokio::time::timeout(grace, joined).await.is_err() {
-            tracing::warn!(?grace, "requests were still running after the grace period and are cut off");
+            tracing::warn!(?grace, "requests were still running after the grace period and are aborted");
         }
     }
 }

@@ -40,7 +40,7 @@ pub(super) fn cluster_node_config(
     let voters_max = settings
         .voters_max
         .parse()
-        .map_err(|_| StartupError::AsItIsSet("key 'voters_max' is no number".into()))?;
+        .map_err(|_| StartupError::AsItIsSet("key 'voters_max' is not a number".into()))?;
     let mut labels = settings.labels.clone();
     if settings.non_voting {
         labels.insert(NON_VOTING_LABEL.to_owned(), "true".to_owned());

@@ -34,7 +34,9 @@ impl Listeners {
             && let Some(remote) = settings.join.iter().find(|address| is_elsewhere(address))
         {
             return Err(StartupError::AsItIsSet(format!(
-                "{remote} is another machine, and cannot reach this node on {}: say where it can with --host ADDRESS, and name the cluster's secret with --secret-file, or give --insecure if everyone who can reach it may do everything",
+                "{remote} is another machine, and cannot reach this node on {}: set a reachable address \
+                 with --host ADDRESS, and name the cluster's secret with --secret-file, or give \
+                 --insecure if everyone who can reach it may do everything",
                 settings.host
             )));
         }
@@ -48,7 +50,8 @@ impl Listeners {
                 }
                 None => {
                     return Err(StartupError::AsItIsSet(format!(
-                        "host {} is no address that others could dial: say which with --advertise HOST",
+                        "host {} is not an address that other nodes can connect to: set one with \
+                         --advertise HOST",
                         settings.host
                     )));
                 }

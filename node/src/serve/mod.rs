@@ -131,7 +131,9 @@ fn start(args: ServeArgs) -> Result<Ending, StartupError> {
     match &scratch {
         Ok(None) => {}
         Ok(Some(reason)) => tracing::warn!(reason, "temporary files are kept in the data directory"),
-        Err(error) => tracing::warn!(%error, "the data directory has no place for temporary files"),
+        Err(error) => {
+            tracing::warn!(%error, "cannot create a folder for temporary files in the data directory")
+        }
     }
     tracing::info!(
         max_request_bytes_in_flight = settings.max_request_bytes_in_flight,
@@ -153,9 +155,13 @@ fn start(args: ServeArgs) -> Result<Ending, StartupError> {
         .thread_name("control")
         .enable_all()
         .build()
-        .map_err(|error| StartupError::AsThingsAre(format!("no threads for the control runtime: {error}")))?;
-    let large_messages = servers::large_message_runtime(data_plane::thread_count(&settings))
-        .map_err(|error| StartupError::AsThingsAre(format!("no threads for large messages: {error}")))?;
+        .map_err(|error| {
+            StartupError::AsThingsAre(format!("cannot start threads for the control runtime: {error}"))
+        })?;
+    let large_messages =
+        servers::large_message_runtime(data_plane::thread_count(&settings)).map_err(|error| {
+            StartupError::AsThingsAre(format!("cannot start threads for large messages: {error}"))
+        })?;
     let exports = exporter.tasks.clone();
     // The task is spawned so that it runs on a worker thread, like the tasks that it starts.
     let node = runtime.spawn(running::run(

@@ -72,7 +72,8 @@ pub(super) async fn run(
     )?;
     let security = tls.security(&settings);
     if let Some(file) = &tls.secret_file {
-        tracing::info!(secret = %file.display(), "peers and clients find this node locked; `starling secret show` prints what others need");
+        tracing::info!(secret = %file.display(), "this node requires authentication from peers and clients; `starling secret show` prints the \
+         secret for other nodes");
     }
     let control = Handle::current();
     let tracer = exporter.tracer();
@@ -101,7 +102,7 @@ pub(super) async fn run(
     let joined = tokio::select! {
         joined = join(&node, cluster_node_config, &service, &announcer, runner, (gpus, tls.health.clone())) => joined,
         _ = stop_signal.recv() => {
-            tracing::info!("told to stop before this node has joined a cluster");
+            tracing::info!("stop requested before this node has joined a cluster");
             return Ok(Ending::Exit(exit::SUCCESS));
         }
     };
@@ -151,11 +152,11 @@ pub(super) async fn run(
         deadline += delay;
         tracing::info!(
             ?delay,
-            "told to stop: reports that it is not ready, and serves while it hands over its work"
+            "stop requested: reports that it is not ready, and serves while it hands over its work"
         );
         tokio::select! {
             () = hand_over(&node, delay) => {}
-            _ = stop_signal.recv() => tracing::info!("told to stop again; the ports close now"),
+            _ = stop_signal.recv() => tracing::info!("stop requested again; the ports close now"),
             fatal = failure(&node, &mut plane, &mut sayers) => match end(&node, &fatal, &exports).await {},
         }
         deadline = deadline.min(Instant::now() + grace);
@@ -170,7 +171,7 @@ pub(super) async fn run(
     tokio::select! {
         () = Box::pin(stop(&node, plane, beside, health, deadline, departure)) => {}
         _ = stop_signal.recv() => {
-            tracing::warn!("told to stop again; ending at once");
+            tracing::warn!("stop requested again; ending at once");
             return Ok(Ending::Exit(exit::FAILED));
         }
     }
@@ -296,7 +297,7 @@ async fn join(
         (Err(error), ..) | (_, Err(error), ..) | (.., Err(error), _) | (.., Err(error)) => {
             tracing::error!(
                 error,
-                "resources, rollouts, feedback or the inference log cannot be looked after"
+                "cannot start the tasks for resources, rollouts, feedback or the inference log"
             );
             inference.shutdown(grace(&node.settings)).await;
             cluster.shutdown(grace(&node.settings)).await;
@@ -318,8 +319,8 @@ fn unable(error: &StartError) -> StartupError {
 async fn failure(node: &Node, plane: &mut DataPlane, sayers: &mut JoinSet<()>) -> Fatal {
     let reason = tokio::select! {
         fatal = fatal(node) => return fatal,
-        () = plane.has_failed() => "connections are not taken any more",
-        Some(_) = sayers.join_next() => "nothing says any more whether this node is ready",
+        () = plane.has_failed() => "the node no longer accepts connections",
+        Some(_) = sayers.join_next() => "a task that reports this node's readiness has ended",
     };
     Fatal::transient(reason.to_owned())
 }
@@ -353,11 +354,11 @@ async fn end(node: &Node, Fatal { reason, kind }: &Fatal, exports: &ExportTasks)
     let is_final = *kind != FatalKind::Transient;
     let code = if is_final { exit::CANNOT_START } else { exit::FAILED };
     if is_final {
-        tracing::error!(reason, "this node ends, and would end again if it was started as it is")
+        tracing::error!(reason, "this node exits; restarting it unchanged would fail again")
     } else {
         tracing::error!(
             reason,
-            "this node cannot go on and ends now; it recovers from disk when started again"
+            "this node cannot continue and exits now; it recovers from disk when started again"
         );
     }
     telemetry::write_stderr(&format!("starling: {reason}"));
@@ -432,7 +433,7 @@ impl Announcer {
             return Ok(());
         }
         Err(StartupError::AsItIsSet(format!(
-            "ready file {} cannot be written: {} is no directory; make it first",
+            "ready file {} cannot be written: {} is not a directory; make it first",
             file.display(),
             folder.display()
         )))

@@ -82,7 +82,7 @@ fn asked_for(names: &[String]) -> Result<Vec<Device>, StartupError> {
             name.parse().map_err(|error| StartupError::AsItIsSet(format!("key 'devices': {error}")))?;
         if devices.contains(&device) {
             return Err(StartupError::AsItIsSet(format!(
-                "key 'devices': {device} is there twice; `instances` is per device"
+                "key 'devices': {device} is listed twice; `instances` is per device"
             )));
         }
         devices.push(device);
@@ -140,7 +140,7 @@ mod tests {
         assert_eq!(python_for(&asked_for, outer), Ok(Some(expected)));
         let missing = Settings { python: Some("/no/python".into()), ..Settings::default() };
         let refused = python_for(&missing, HERE).unwrap_err().to_string();
-        assert_eq!(refused, "key 'python': '/no/python' is no program that can be run here");
+        assert_eq!(refused, "key 'python': '/no/python' is not an executable program on this machine");
     }
 
     #[test]
@@ -162,7 +162,7 @@ mod tests {
         );
         assert_eq!(
             refused(&["cuda:0", "cuda"]),
-            "key 'devices': cuda:0 is there twice; `instances` is per device"
+            "key 'devices': cuda:0 is listed twice; `instances` is per device"
         );
     }
 

@@ -44,7 +44,7 @@ impl SignalListener {
     pub(super) fn listen() -> Result<Self, StartupError> {
         let listen = |kind| {
             signal(kind).map_err(|error| {
-                StartupError::AsThingsAre(format!("signals cannot be listened for: {error}"))
+                StartupError::AsThingsAre(format!("cannot install signal handlers: {error}"))
             })
         };
         Ok(Self { terminate: listen(SignalKind::terminate())?, interrupt: listen(SignalKind::interrupt())? })

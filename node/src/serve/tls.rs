@@ -103,7 +103,7 @@ impl NodeTls {
             }
             seen = now;
             match self.read_again(&security) {
-                Ok(()) => tracing::info!("secret and certificate are read again; new connections go by them"),
+                Ok(()) => tracing::info!("reloaded the secret and certificate; new connections use them"),
                 Err(error) if self.health.is_refused(&error) => {
                     tracing::error!(%error, "a changed secret or certificate cannot be used; the old one stays")
                 }
@@ -177,7 +177,10 @@ fn secret_file(settings: &Settings, host: IpAddr) -> Result<Option<PathBuf>, Sta
         let reached =
             if host.is_loopback() { "is not trusted (`trust_loopback`)" } else { "can be reached by others" };
         return Err(StartupError::AsItIsSet(format!(
-            "host {} {reached}, and this node lacks the secret of its cluster: copy the file that `starling secret show` prints on another node, or that `starling secret new` has made for all, and name it with --secret-file; or give --insecure if everyone who can reach it may do everything",
+            "host {} {reached}, and this node does not have the secret of its cluster: copy the file \
+             that `starling secret show` prints on another node, or that `starling secret new` has made \
+             for all, and name it with --secret-file; or give --insecure if everyone who can reach it may \
+             do everything",
             settings.host
         )));
     }

@@ -170,7 +170,9 @@ impl AdminApi {
     pub(crate) async fn test_alert(&self, document: String) -> Result<TestAlertResponse, Status> {
         self.check("TestAlert")?;
         if self.is_cut_off {
-            return Err(Status::unavailable("without a quorum, no node knows what the others see"));
+            return Err(Status::unavailable(
+                "without a quorum, the metrics of other nodes are not available",
+            ));
         }
         let mut request = with_caller(&self.auth, TestAlertRequest { document });
         request.set_timeout(LEADER_TIMEOUT);
@@ -230,7 +232,7 @@ impl AdminApi {
     ) -> Result<Arc<T>, Status> {
         self.check(call)?;
         if self.is_cut_off {
-            return Err(Status::unavailable("this node hears no quorum"));
+            return Err(Status::unavailable("this node cannot reach a quorum"));
         }
         last.newest(LEADER_ANSWER_LASTS, asked).await
     }
@@ -263,7 +265,7 @@ impl AdminApi {
     pub(super) async fn catch_up(&self) {
         let everything = ListRequest::default();
         if let Err(status) = self.list_nodes(everything).await {
-            tracing::debug!(%status, "a page may show what was before the change");
+            tracing::debug!(%status, "a page may show the state from before the change");
         }
     }
 

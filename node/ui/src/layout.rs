@@ -42,7 +42,7 @@ pub(crate) fn page(view: &PageContext, title: &str, is_live: bool, content: &Mar
                 p.late role="alert" {}
                 main #main data-every=[is_live.then_some(LIVE_SECONDS)] {
                     @if view.is_cut_off {
-                        p.wrong { "This node hears no quorum. What you see may be old." }
+                        p.wrong { "This node cannot reach a quorum. What you see may be old." }
                     }
                     (content)
                 }
@@ -82,7 +82,7 @@ fn bottom(view: &PageContext) -> Markup {
     html! {
         footer {
             span {
-                @if let Some(node_id) = view.node_id { "Answered by node " (node_id) ", as of " }
+                @if let Some(node_id) = view.node_id { "Served by node " (node_id) ", as of " }
                 time #as-of { (as_of) }
             }
             @if view.role > Role::Anyone {
@@ -133,7 +133,7 @@ pub(super) fn problem(view: &PageContext, status: StatusCode, text: &str, is_liv
         StatusCode::FORBIDDEN => "You may not do that",
         StatusCode::NOT_FOUND => "Nothing is here",
         StatusCode::CONFLICT => "Nothing was changed",
-        StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT => "This node cannot answer now",
+        StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT => "This node cannot respond now",
         _ => "That did not work",
     };
     let text = if text.is_empty() { status.canonical_reason().unwrap_or_default() } else { text };

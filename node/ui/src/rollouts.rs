@@ -88,7 +88,7 @@ impl RolloutRow {
             (RolloutPhase::Running, _) if self.needs_person => (Some(Tone::Waits), "needs a decision"),
             (RolloutPhase::Running, _) => (Some(Tone::Moves), "running"),
             (RolloutPhase::Paused, _) => (Some(Tone::Waits), "paused"),
-            (RolloutPhase::Held, _) => (Some(Tone::Waits), "waits for a person"),
+            (RolloutPhase::Held, _) => (Some(Tone::Waits), "waits for an operator"),
             (_, RolloutEnding::Promoted) => (Some(Tone::Passes), "promoted"),
             (_, RolloutEnding::RolledBack) => (Some(Tone::Wrong), "rolled back"),
             (_, RolloutEnding::Aborted) => (None, "aborted"),
@@ -211,7 +211,7 @@ mod tests {
             show(&[held, over, long], &PageContext::for_test("/ui/rollouts", Role::Viewer)).into_string();
         for part in [
             "<a href=\"./rollouts/fraud-v9\">fraud-v9</a>",
-            "waits for a person</span><br><span class=\"small soft long\">rewardDifference could not",
+            "waits for an operator</span><br><span class=\"small soft long\">rewardDifference could not",
             "tell for &lt;b&gt;1 h",
             ">2 of 4<",
             "</svg>promoted</span>",

@@ -13,7 +13,8 @@ use super::inference_log::{read, table_of};
 /// The condition also finds values that were recorded as hashes.
 pub(super) fn condition(which: RowFilter) -> Result<RowCondition, RowsError> {
     let hasher = Hasher::new(&which.hash_key);
-    let hasher = hasher.ok_or_else(|| RowsError::Refused("the cluster's id is no key".to_owned()))?;
+    let hasher =
+        hasher.ok_or_else(|| RowsError::Refused("the cluster's id is not a valid key".to_owned()))?;
     RowCondition::parse(&which.condition, move |value| hasher.hash(value))
 }
 

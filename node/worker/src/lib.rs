@@ -35,7 +35,7 @@ pub enum ScoringError {
     /// The node does not let a remote version do this work.
     #[error("{0}")]
     Refused(String),
-    #[error("the answers cannot be explained: {0}")]
+    #[error("the predictions cannot be explained: {0}")]
     Unexplainable(#[from] ExplainerError),
     /// The inference log has too few rows for a comparison.
     #[error("{0}")]
@@ -81,7 +81,7 @@ fn read_request<Request: DeserializeOwned>(
     let mut line = String::new();
     std::io::stdin().lock().read_line(&mut line).map_err(|error| invalid(&error))?;
     let request: Request = serde_json::from_str(&line).map_err(|error| {
-        invalid(&format!("{error}; this command is for nodes, `starling run` is for people"))
+        invalid(&format!("{error}; this command is for nodes; use `starling run` instead"))
     })?;
     if let Err(error) = priority(&request).apply() {
         log(&format!("this work competes with requests, because it cannot lower its priority: {error}"));

@@ -40,8 +40,8 @@ pub(super) async fn measure(task: QualityWork) -> Result<(), RowsError> {
         crate::allow_places(&request.places);
         database::configure(request.databases);
     }
-    let hasher =
-        Hasher::new(&hash_key).ok_or_else(|| RowsError::Refused("the cluster's id is no key".to_owned()))?;
+    let hasher = Hasher::new(&hash_key)
+        .ok_or_else(|| RowsError::Refused("the cluster's id is not a valid key".to_owned()))?;
     let measurement = QualityMeasurement {
         query: &request.query,
         recording: &LoggedTables { model: request.model, tables: predictions },

@@ -39,7 +39,7 @@ where
         && server != preferred
         && !is_known
     {
-        warn(&format!("{preferred} does not answer; {server} does"));
+        warn(&format!("{preferred} does not respond; using {server}"));
     }
     *ANSWERED.lock() = Some(server.clone());
     Ok((server, reached))
@@ -69,7 +69,7 @@ where
                 Some((server, Ok(reached))) => return Ok((server, reached)),
                 Some((_, Err(error))) => _ = first_error.get_or_insert(error),
                 None => {
-                    let no_server = || ClientError::Local("no server is named".to_owned());
+                    let no_server = || ClientError::Local("no server is specified".to_owned());
                     return Err(first_error.unwrap_or_else(no_server));
                 }
             },
@@ -98,7 +98,7 @@ mod tests {
             (&["dead", "well"], Ok(("well".to_owned(), 7))),
             (&["silent", "dead", "silent", "well"], Ok(("well".to_owned(), 7))),
             (&["dead", "gone"], Err("dead refuses".to_owned())),
-            (&[], Err("no server is named".to_owned())),
+            (&[], Err("no server is specified".to_owned())),
         ] {
             let servers = servers.iter().map(|server| (*server).to_owned()).collect();
             let reached = first_of(servers, Duration::ZERO, connect).await;

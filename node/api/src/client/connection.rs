@@ -77,7 +77,7 @@ async fn require_answer(server: String, channel: Channel) -> Result<(), ClientEr
     let reason = match tokio::time::timeout(ANSWER_TIMEOUT, client.server_live(ServerLiveRequest {})).await {
         Ok(Err(status)) if std::error::Error::source(&status).is_some() => innermost(&status),
         Ok(_) => return Ok(()),
-        Err(_) => format!("it accepts connections, but did not answer within {ANSWER_TIMEOUT:?}"),
+        Err(_) => format!("it accepts connections, but did not respond within {ANSWER_TIMEOUT:?}"),
     };
     Err(ClientError::Unreachable { server, reason })
 }
@@ -127,8 +127,7 @@ pub async fn connect_with(server: &str, credentials: &UserAuth) -> Result<Channe
         )));
     }
     let shown = token.map(|token| format!("Bearer {token}").parse()).transpose();
-    let shown =
-        shown.map_err(|_| ClientError::Local("the token has characters that no token has".to_owned()))?;
+    let shown = shown.map_err(|_| ClientError::Local("the token contains invalid characters".to_owned()))?;
     let channel = match tls_address {
         None => endpoint.connect().await,
         Some(_) => {
@@ -147,11 +146,15 @@ pub async fn connect_with(server: &str, credentials: &UserAuth) -> Result<Channe
     let unreachable = |error: tonic::transport::Error| match innermost(&error) {
         reason if reason.contains("certificate expired") || reason.contains("not valid yet") => {
             ClientError::Local(format!(
-                "{host_port} shows a certificate that is out of date ({reason}): renew it there, or set the clock of this machine"
+                "{host_port} presents a certificate that is out of date ({reason}): renew it there, or \
+                 set the clock of this machine"
             ))
         }
         reason if reason.contains("certificate") => ClientError::Local(format!(
-            "{host_port} has a certificate that this machine does not trust ({reason}): name its authority with `starling login {HTTPS}{host_port} --ca FILE`, or in STARLING_CA; that of a cluster is what `starling secret certificate` prints on a node, and changes with its secret"
+            "{host_port} has a certificate that this machine does not trust ({reason}): name its \
+             authority with `starling login {HTTPS}{host_port} --ca FILE`, or in STARLING_CA; \
+             `starling secret certificate` on a node prints the cluster's CA certificate, which changes \
+             with its secret"
         )),
         reason => ClientError::Unreachable { server: host_port.clone(), reason },
     };

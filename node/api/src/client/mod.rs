@@ -29,13 +29,14 @@ pub enum ClientError {
     },
     /// The connection broke while the node was working on the request.
     #[error(
-        "the connection to the node was lost before it had answered: {0}; the request may have been carried out: check with `starling get`, then try again"
+        "the connection to the node was lost before it responded: {0}; the request may have been carried \
+         out: check with `starling get`, then try again"
     )]
     Lost(String),
     /// The node answered with an error.
     #[error("{}", .0.message())]
     Refused(Box<tonic::Status>),
-    #[error("the node has not answered in time; --timeout waits longer")]
+    #[error("the node did not respond in time; raise --timeout to wait longer")]
     TimedOut,
 }
 
@@ -44,7 +45,8 @@ impl From<tonic::Status> for ClientError {
         // tonic reports this if the bytes are not gRPC, such as the JSON of a REST port.
         if status.message().contains("invalid compression flag") {
             return Self::Local(
-                "the answer is not gRPC; is --server the REST port? It must be HOST:GRPC_PORT, by default port 8001"
+                "the response is not gRPC; is --server the REST port? It must be HOST:GRPC_PORT, by \
+                 default port 8001"
                     .to_owned(),
             );
         }

@@ -118,7 +118,8 @@ impl MessageLayout {
             schema.fields.iter().enumerate().filter(is_missing).map(|(_, it)| &*it.name).collect();
         if let Some(first) = missing.first() {
             return Err(format!(
-                "no fields of the message are called like these inputs of the model: {}. There are {}. --map COLUMN={first} says what feeds an input (`map:` in a job)",
+                "no fields of the message match these inputs of the model: {}. There are {}. --map \
+                 COLUMN={first} maps a field to an input (`map:` in a job)",
                 listed(missing.iter().copied()),
                 listed(by_name.keys().copied())
             ));

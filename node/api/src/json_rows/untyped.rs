@@ -8,10 +8,10 @@ pub(super) fn check(value: Json<'_>, is_lookup_key: bool) -> Result<(), ColumnEr
     let (expected, got) = match value.kind() {
         JsonKind::String => return string(value).map(drop),
         JsonKind::Number if is_lookup_key && !value.is_integer() && whole_with_point(value).is_none() => {
-            ("a string or a whole number", "a number with a fraction, or too many digits")
+            ("a string or an integer", "a number with a fraction, or too many digits")
         }
         JsonKind::Number | JsonKind::Null => return Ok(()),
-        other if is_lookup_key => ("a string or a whole number", other.in_words()),
+        other if is_lookup_key => ("a string or an integer", other.in_words()),
         JsonKind::Boolean => return Ok(()),
         other => ("a string, a number, a boolean or null", other.in_words()),
     };

@@ -21,7 +21,7 @@ pub(super) fn rows_in<'j>(body: Json<'j>, schema: &RequestSchema, dialect: Diale
 
 pub(super) fn require_only_rows(unwrapped: &Unwrapped<'_>) -> Result<(), RequestError> {
     let Some(key) = &unwrapped.other_key else { return Ok(()) };
-    Err(format!("the key '{}' is not expected beside the rows of the model's `envelope`", shortened(key))
+    Err(format!("the key '{}' is not expected next to the rows of the model's `envelope`", shortened(key))
         .into())
 }
 

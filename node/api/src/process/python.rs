@@ -8,7 +8,7 @@ const USUAL: &str = "python3";
 
 #[derive(Debug, thiserror::Error)]
 pub enum InterpreterError {
-    #[error("'{}' is no program that can be run here", .0.display())]
+    #[error("'{}' is not an executable program on this machine", .0.display())]
     NotFound(PathBuf),
     #[error("'{}': {}", .0.display(), .1)]
     Path(PathBuf, std::io::Error),
@@ -65,7 +65,7 @@ mod tests {
         let text = folder.path().join("notes");
         fs::write(&text, "no program").unwrap();
         for invalid in [text.as_path(), folder.path(), Path::new("no-such-python"), Path::new("/no/python")] {
-            let refused = format!("'{}' is no program that can be run here", invalid.display());
+            let refused = format!("'{}' is not an executable program on this machine", invalid.display());
             assert_eq!(named(invalid), Err(refused));
         }
     }

@@ -26,7 +26,7 @@ pub type DecisionFields<'a> = &'a [(&'static str, ParameterChoice)];
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EncodeError {
-    #[error("the answer has {0} outputs and the contents of {1}")]
+    #[error("the response has {0} outputs and the contents of {1}")]
     Contents(usize, usize),
     #[error("output '{0}': {1}")]
     Output(String, WriteError),

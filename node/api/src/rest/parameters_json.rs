@@ -47,7 +47,7 @@ impl ParametersJson {
             Some(Scalar::Choice(ParameterChoice::Int64Param(size))) => usize::try_from(size).ok(),
             Some(_) => None,
         };
-        size.map(Some).ok_or_else(|| format!("{key} must be a whole number"))
+        size.map(Some).ok_or_else(|| format!("{key} must be an integer"))
     }
 
     /// Converts the remaining parameters to the type of gRPC.

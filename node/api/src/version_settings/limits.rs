@@ -41,7 +41,8 @@ pub enum SettingsRefused {
     },
     /// Without a limit, each node would use the batch size that it measured when it loaded the version.
     #[error(
-        "batching.oversize (--oversize) is 'refuse', and no limit is set; say of how many rows a request may be: batching.maxBatch (--max-batch)"
+        "batching.oversize (--oversize) is 'refuse', and no limit is set; set the maximum rows per \
+         request with batching.maxBatch (--max-batch)"
     )]
     RefusesWithoutLimit,
     #[error("{0} priority levels are more than {PRIORITY_LEVELS_MAX}")]

@@ -39,7 +39,7 @@ pub struct VersionSpec {
     #[arg(skip)]
     #[serde(rename = "artefact", alias = "artifact", default)]
     pub artifact: PathBuf,
-    /// In place of an artifact: the service that answers this version, or the name of its `Remote` document
+    /// In place of an artifact: the service that serves this version, or the name of its `Remote` document
     #[arg(skip)]
     #[schemars(with = "Option<NamedOrDeclared>")]
     pub remote: Option<serde_json::Value>,
@@ -49,8 +49,8 @@ pub struct VersionSpec {
     /// Example input rows as Parquet, CSV or JSON, for a Python model that has no signature, or a remote version
     #[arg(long, value_name = "FILE")]
     pub sample: Option<PathBuf>,
-    /// The predictions that the training has made for the rows of the sample, as a table with a column `prediction`. A
-    /// version that gives others is refused
+    /// The predictions made during training for the rows of the sample, as a table with a column
+    /// `prediction`. A version that gives others is refused
     #[arg(long, value_name = "FILE")]
     pub sample_predictions: Option<PathBuf>,
     /// How the model's files are interpreted
@@ -65,7 +65,7 @@ pub struct VersionSpec {
     /// For a model that takes one matrix: names for its columns, in order
     #[arg(skip)]
     columns: Option<Vec<String>>,
-    /// All outputs of the version, each with the model's own from which it comes, such as `probabilities[2]`
+    /// All outputs of the version, each with the model's output that it maps to, such as `probabilities[2]`
     #[arg(skip)]
     outputs: Option<BTreeMap<String, options::OutputSource>>,
     #[command(flatten)]

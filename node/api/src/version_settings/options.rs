@@ -50,8 +50,9 @@ pub struct ModelOptions {
     #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = column)]
     #[serde(skip)]
     pub(super) columns: Option<Vec<String>>,
-    /// An output of the version, and the model's own from which it comes, such as score='probabilities[fraud]',
-    /// score='probabilities[2]' or fraud=label:BOOL. Repeat it for each output that the version is to have
+    /// An output of the version, and the model's output that it maps to, such as
+    /// score='probabilities[fraud]', score='probabilities[2]' or fraud=label:BOOL. Repeat it for each output
+    /// that the version is to have
     #[arg(long = "map-output", value_name = "NAME=OUTPUT[:TYPE]", value_parser = mapped_output)]
     #[serde(skip)]
     pub(super) outputs: Vec<(String, OutputSource)>,
@@ -95,7 +96,7 @@ pub struct ModelOptions {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
-#[serde(untagged, expecting = "must be a string or a whole number")]
+#[serde(untagged, expecting = "must be a string or an integer")]
 #[schemars(inline)]
 enum Category {
     Text(String),
@@ -202,7 +203,7 @@ fn named_list(text: &str, form: &'static str) -> Result<(String, Vec<Category>),
     let (name, list) =
         text.split_once('=').filter(|(name, list)| !name.is_empty() && !list.is_empty()).ok_or(form)?;
     let values: Vec<Category> = if list.starts_with('[') {
-        serde_json::from_str(list).map_err(|_| "is not a JSON list of strings or whole numbers")?
+        serde_json::from_str(list).map_err(|_| "is not a JSON list of strings or integers")?
     } else {
         let words = list.split(',').map(str::trim);
         let integer = |word: &str| word.parse::<i64>().ok().filter(|number| number.to_string() == word);

@@ -18,7 +18,7 @@ pub struct Followed {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("{problem}. Say which element is meant, with `starling release {flags}`")]
+#[error("{problem}. Specify the element with `starling release {flags}`")]
 pub struct LostClass {
     problem: String,
     flags: String,
@@ -175,7 +175,7 @@ mod tests {
             (
                 "a,b",
                 "a,c",
-                "the classes a, b, and the new model has the classes a, c. Say which element is meant, with `starling release --map-output 'y=p[class=CLASS]:FP32' --map-output 'z=p[ok]'`",
+                "the classes a, b, and the new model has the classes a, c. Specify the element with `starling release --map-output 'y=p[class=CLASS]:FP32' --map-output 'z=p[ok]'`",
             ),
             ("0,1", "0,1,2", "'y=p[class=1]:FP32'"),
             ("0,1", "1,2", "'y=p[class=1]:FP32'"),

@@ -300,7 +300,7 @@ fn in_words(error: &serde_saphyr::Error) -> String {
     let error = error.without_snippet();
     if let serde_saphyr::Error::DuplicateMappingKey { key, location } = error {
         let key = key.as_deref().unwrap_or("a key");
-        return format!("'{key}' is there twice, the second time at line {}", location.line());
+        return format!("'{key}' appears twice, the second time at line {}", location.line());
     }
     error.to_string()
 }

@@ -90,14 +90,14 @@ pub(super) fn read_rollouts(path: &Path) -> Result<Vec<RolloutManifest>, CliErro
             ParsedManifest::Rollout(rollout) => rollouts.push(*rollout),
             ParsedManifest::Model(model) => {
                 return Err(CliError::Local(format!(
-                    "{}: model '{}' is no rollout; `starling apply -f` takes both",
+                    "{}: model '{}' is not a rollout; `starling apply -f` takes both",
                     path.display(),
                     model.name
                 )));
             }
             ParsedManifest::Declared(document) => {
                 return Err(CliError::Local(format!(
-                    "{}: {} is no rollout; `starling apply -f` takes both",
+                    "{}: {} is not a rollout; `starling apply -f` takes both",
                     path.display(),
                     document.key
                 )));

@@ -17,9 +17,9 @@ use super::values::{Portion, Text, at, each, portion_or_all};
 #[serde(deny_unknown_fields)]
 pub struct RuleForm {
     name: Text<RuleName>,
-    /// All of them must hold.
+    /// Conditions that must all match.
     when: Option<Vec<ConditionForm>>,
-    /// Of the requests for which they hold.
+    /// Share of the matching requests.
     portion: Option<Portion>,
     /// A label or an ordinal.
     version: Text<VersionRef>,
@@ -31,9 +31,9 @@ pub struct RuleForm {
 pub struct ShadowForm {
     /// A label or an ordinal.
     version: Text<VersionRef>,
-    /// All of them must hold.
+    /// Conditions that must all match.
     when: Option<Vec<ConditionForm>>,
-    /// Of the requests for which they hold.
+    /// Share of the matching requests.
     portion: Option<Portion>,
     comparison: Option<ComparisonForm>,
 }

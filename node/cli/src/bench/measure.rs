@@ -54,7 +54,7 @@ pub(super) async fn measure_all(
         if stopped && !ended_after_stop(&running, &mut ctrl_c).await {
             report.measurements.push(LoadResult::new(load, running.abandon()));
             return Err(CliError::TimedOut(
-                "stopped before the requests in flight were answered; they are not counted".to_owned(),
+                "stopped before the requests in flight finished; they are not counted".to_owned(),
             ));
         }
         let mut outcome = running.finish()?;

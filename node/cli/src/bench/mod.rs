@@ -152,7 +152,7 @@ fn duration(text: &str) -> Result<Duration, String> {
 fn svg_file(text: &str) -> Result<PathBuf, String> {
     let path = PathBuf::from(text);
     if path.extension().is_none_or(|ending| !ending.eq_ignore_ascii_case("svg")) {
-        return Err("the drawing is SVG: the name must end with .svg".into());
+        return Err("the plot is SVG: the name must end with .svg".into());
     }
     Ok(path)
 }
@@ -272,7 +272,8 @@ fn requests(
     }
     if signature.inputs.is_empty() {
         return Err(CliError::Local(format!(
-            "the server does not say what model '{}' takes; --input FILE sends a whole request",
+            "the server does not report the inputs of model '{}'; use --input FILE to send a complete \
+             request",
             args.model
         )));
     }

@@ -91,7 +91,7 @@ impl BenchReport {
         }
         let errors = self.measurements.iter().flat_map(|measured| &measured.outcome.errors);
         let first = errors.map(|(code, failures)| format!(": {code}: {}", failures.example)).next();
-        Some(format!("nothing was answered{}", first.unwrap_or_default()))
+        Some(format!("no request succeeded{}", first.unwrap_or_default()))
     }
 }
 
@@ -194,7 +194,8 @@ fn remarks(measured: &LoadResult) -> Vec<String> {
     }
     if outcome.not_sent > 0 {
         remarks.push(format!(
-            "{load}: {} requests had no place in flight until the end; their latency is not in the table",
+            "{load}: {} requests were never sent because of the --in-flight limit; their latency is not \
+             in the table",
             outcome.not_sent
         ));
     }
@@ -202,8 +203,8 @@ fn remarks(measured: &LoadResult) -> Vec<String> {
     let sent = outcome.answered + outcome.failed;
     if outcome.sent_late * 20 > sent {
         remarks.push(format!(
-            "{load}: {} of {sent} requests were sent more than 1 ms late, up to {}; \
-             more --in-flight or more cores for the generator help, if the server is not what is late",
+            "{load}: {} of {sent} requests were sent more than 1 ms late, up to {}; more --in-flight or \
+             more cores for the generator help, unless the server is the bottleneck",
             outcome.sent_late,
             micros(outcome.lag_max_us)
         ));

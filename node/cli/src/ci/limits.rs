@@ -48,7 +48,7 @@ impl Limit {
     /// `refused` is the first row that the model did not answer.
     pub(super) fn check(&self, quality: &ScoreCollector, refused: Option<&str>) -> Check {
         let found = match refused {
-            Some(first) => Err(format!("not all rows can be answered. The first: {first}")),
+            Some(first) => Err(format!("not all rows can be scored. The first: {first}")),
             None => quality.measure(self.measure),
         };
         let Measurement { value: found, notes } = match found {

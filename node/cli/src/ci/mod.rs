@@ -81,7 +81,7 @@ pub struct CiArgs {
     /// Example input rows as Parquet, CSV or JSON, for a Python model that has no sample of its own
     #[arg(long, value_name = "FILE")]
     sample: Option<PathBuf>,
-    /// The predictions that the training has made for the rows of the sample, as for `starling model push`
+    /// The predictions made during training for the rows of the sample, as for `starling model push`
     #[arg(long, value_name = "FILE")]
     sample_predictions: Option<PathBuf>,
     /// Replay the logged requests of this deployed model through its live version and the new one: churn, or
@@ -164,7 +164,7 @@ async fn judge(server: &str, args: CiArgs) -> Result<(), CliError> {
     let mut report = Report::new(&model.to_string());
     let checked = Box::pin(check(server, &model, &args, &mut report)).await;
     if let Err(error) = &checked {
-        report.add(Check::failed("all checks", format!("they were not finished: {error}")));
+        report.add(Check::failed("all checks", format!("the checks did not finish: {error}")));
     }
     // The result is shown also if GitHub's files cannot be written.
     let written = github::write_results(&report);
@@ -187,8 +187,8 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
     let found = found.map_err(|error| CliError::Local(error.to_string()))?;
     found.map_err(|error| CliError::Local(error.to_string()))?;
     // Temporary files are deleted when this function returns.
-    let pushed =
-        NamedTempFile::new().map_err(|error| CliError::Local(format!("no room for the model: {error}")))?;
+    let pushed = NamedTempFile::new()
+        .map_err(|error| CliError::Local(format!("cannot create temporary files for the model: {error}")))?;
     let candidate = match open(&model.path, pushed.path(), args, runtime_options.clone(), report).await {
         Ok(candidate) => candidate,
         Err(error) => {
@@ -354,7 +354,7 @@ async fn score_file(
 /// Explains why the rows with labels cannot be read. Their columns are kept for the user, who may not have typed
 /// `--keep`.
 fn about_labels(error: RowsError) -> CliError {
-    let advice = "--label-column names the column with the truth, --keep others that are no inputs";
+    let advice = "--label-column names the column with the ground truth, --keep others that are not inputs";
     if let RowsError::NoColumn { option: plan::KEEP, problem } = error {
         return CliError::Local(format!("--labels: {}; {advice}", problem.with_quotation()));
     }
@@ -463,7 +463,7 @@ async fn beside<'a>(
     let failed = |count: u64, first: &str| {
         Check::failed(
             ANSWERS,
-            format!("{} rows cannot be asked of both. The first: {first}", HumanCount(count)),
+            format!("{} rows cannot be scored by both versions. The first: {first}", HumanCount(count)),
         )
     };
     let mut found = Differences::default();
@@ -496,10 +496,7 @@ async fn beside<'a>(
         return Ok(Check::informational(ANSWERS, format!("nothing was compared{note}")));
     }
     let advice = "turn on the model's inference log (`capture`), or give rows with --requests";
-    Ok(Check::informational(
-        ANSWERS,
-        format!("there are no recorded rows, so nothing was compared; {advice}"),
-    ))
+    Ok(Check::informational(ANSWERS, format!("there are no logged rows, so nothing was compared; {advice}")))
 }
 
 fn differences(found: &Differences, whose: &str) -> String {
@@ -511,9 +508,9 @@ fn differences(found: &Differences, whose: &str) -> String {
     };
     let differing: Vec<String> = found.outputs.iter().filter(|(_, of)| of.rows > 0).map(line).collect();
     if differing.is_empty() {
-        format!("the same as those of the live version to {all} {whose}")
+        format!("the same predictions as the live version for {all} {whose}")
     } else {
-        format!("beside the live version, asked the same {all} {whose}: {}", differing.join("; "))
+        format!("compared with the live version on the same {all} {whose}: {}", differing.join("; "))
     }
 }
 
@@ -554,9 +551,9 @@ mod tests {
         let mut found = Differences { rows: 2_000, outputs: outputs.into(), largest: Vec::new() };
         assert_eq!(
             differences(&found, "rows"),
-            "beside the live version, asked the same 2,000 rows: score differs in 2.5%, by 0.0100 on average and 0.7500 at most"
+            "compared with the live version on the same 2,000 rows: score differs in 2.5%, by 0.0100 on average and 0.7500 at most"
         );
         found.outputs.remove("score");
-        assert_eq!(differences(&found, "rows"), "the same as those of the live version to 2,000 rows");
+        assert_eq!(differences(&found, "rows"), "the same predictions as the live version for 2,000 rows");
     }
 }

@@ -51,7 +51,9 @@ pub(super) async fn check(
 /// Blocking.
 fn measure(models: &[Arc<LocalScorer>], rows: &[Vec<Tensor>]) -> Result<Vec<Times>, String> {
     let mut times = vec![Vec::new(); models.len()];
-    let mut refusal = "there are no rows to ask, and the inputs are too large to make some up".to_owned();
+    let mut refusal =
+        "there are no rows to measure with, and the inputs are too large to generate synthetic ones"
+            .to_owned();
     let started = Instant::now();
     for (round, row) in rows.iter().cycle().take(WARM_UP_RUNS + RUNS_MAX).enumerate() {
         for turn in 0..models.len() {
@@ -94,7 +96,7 @@ fn latency(times: &Times, limit: u64) -> Check {
         value: Some(slowest.as_secs_f64()),
         found: shown(slowest),
         wanted: format!("at most {}", duration::from_micros(limit)),
-        says: format!("99 of 100 single rows are answered within this time, half of them within {half}"),
+        says: format!("p99 latency of single rows; the median is {half}"),
         ..Check::new("latency", Some(slowest <= Duration::from_micros(limit)))
     }
 }
@@ -110,9 +112,7 @@ fn beside_live(candidate: &Times, live: &Times, allowed: Percent) -> Check {
         value: Some(longer),
         found: format!("{:+.1}%", longer * 100.0),
         wanted: format!("at most +{allowed}"),
-        says: format!(
-            "half of the single rows are answered within {here}, by the live version within {there}"
-        ),
+        says: format!("median latency of single rows: {here}, and {there} for the live version"),
         ..Check::new("time beside live", Some(is_allowed))
     }
 }
@@ -138,7 +138,7 @@ mod tests {
         for (limit, passes) in [(9_900, true), (9_899, false)] {
             let check = latency(&times, limit);
             assert_eq!((check.found.as_str(), check.passed), ("9.9ms", Some(passes)));
-            assert!(check.says.ends_with("half of them within 5.0ms"), "{}", check.says);
+            assert!(check.says.ends_with("the median is 5.0ms"), "{}", check.says);
         }
     }
 

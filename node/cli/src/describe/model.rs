@@ -61,9 +61,7 @@ pub async fn describe(
         }
     };
     let Some(version) = version else {
-        return output::print_line(&format!(
-            "model {name} has no versions; `starling model push` brings one"
-        ));
+        return output::print_line(&format!("model {name} has no versions; `starling model push` adds one"));
     };
     if only_example {
         let ExampleSource { schema, sample, .. } =
@@ -76,7 +74,7 @@ pub async fn describe(
         return output::print_document(format, &described);
     }
     let nodes = client.list_nodes(ListRequest::default()).await?.into_inner().nodes;
-    let by = if wanted.is_some() { "version" } else { "as answered by version" };
+    let by = if wanted.is_some() { "version" } else { "as served by version" };
     let mut lines = vec![format!("model {name}, {by} {}", version.label)];
     let ExampleSource { schema, sample, takes_rows } =
         example_request::fetch(server, version, wanted.is_some()).await?;

@@ -10,11 +10,12 @@ use super::model::section;
 use super::{plots, signals};
 
 pub async fn describe(server: &str, id: &str) -> Result<(), CliError> {
-    let id: u64 = id.parse().map_err(|_| CliError::Local(format!("'{id}' is no node id, such as 1000")))?;
+    let id: u64 =
+        id.parse().map_err(|_| CliError::Local(format!("'{id}' is not a node id, such as 1000")))?;
     let mut client = admin(server).await?;
     let nodes = client.list_nodes(ListRequest::default()).await?.into_inner().nodes;
     let node = nodes.into_iter().find(|node| node.node_id == id).ok_or_else(|| {
-        let text = format!("node {id} is not a member; `starling get nodes` lists who is");
+        let text = format!("node {id} is not a member; `starling get nodes` lists the members");
         CliError::from(tonic::Status::not_found(text))
     })?;
     let versions = client.list_versions(ListRequest::default()).await?.into_inner().versions;

@@ -216,7 +216,7 @@ async fn with_earlier_period(
 ) -> Result<DriftResponse, CliError> {
     if against <= args.last {
         return Err(CliError::Local(
-            "--against must be longer than --last: it is what came before".to_owned(),
+            "--against must be longer than --last: it sets the start of the earlier period".to_owned(),
         ));
     }
     let outputs = logged_outputs(server, &args.model).await?;

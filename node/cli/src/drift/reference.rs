@@ -193,7 +193,7 @@ async fn version_header(server: &str, model: &str, version: &str) -> Result<Head
     let mut parts = admin(server).await?.pull_version(request).await?.into_inner();
     match parts.message().await?.and_then(|message| message.part) {
         Some(Part::Header(header)) => Ok(header),
-        _ => Err(ClientError::Lost("the answer has no beginning".to_owned()).into()),
+        _ => Err(ClientError::Lost("the node's response has no header".to_owned()).into()),
     }
 }
 
@@ -217,7 +217,7 @@ async fn add_categories(
     let found = match admin(server).await?.model_categories(version).await {
         Ok(found) => found.into_inner(),
         Err(status) => {
-            warn(&format!("no node tells the model's categories: {}", status.message()));
+            warn(&format!("no node reports the model's categories: {}", status.message()));
             return Ok(());
         }
     };

@@ -172,7 +172,7 @@ fn table(found: &DriftResponse, model: &str) -> Vec<String> {
     }
     if !found.other_columns.is_empty() {
         lines.push(
-            "\nOutputs and other columns that the reference lacks, compared with the earlier period:"
+            "\nOutputs and other columns missing from the reference, compared with the earlier period:"
                 .to_owned(),
         );
         lines.extend(table(&found.other_columns));

@@ -58,7 +58,7 @@ pub struct ImportArgs {
     /// The model of items that have a request id and no model
     #[arg(long)]
     model: Option<String>,
-    /// Store the labels in the inference log only: they are no rewards, and are never late
+    /// Store the labels in the inference log only: they are not rewards, and are never late
     #[arg(long)]
     label_only: bool,
     /// Read a field from a column with another name; may be repeated
@@ -139,7 +139,8 @@ pub async fn run(server: &str, args: ImportArgs) -> Result<(), CliError> {
     }
     if summary.by_verdict.contains_key(name(FeedbackVerdict::Late)) {
         output::remark(
-            "late feedback is no reward, but it counts as a label if the prediction is logged; see --label-only",
+            "late feedback is not a reward, but it counts as a label if the prediction is logged; see \
+             --label-only",
         );
     }
     if summary.by_verdict.contains_key(name(FeedbackVerdict::NotInExperiment)) {
@@ -147,11 +148,11 @@ pub async fn run(server: &str, args: ImportArgs) -> Result<(), CliError> {
     }
     let shown: Vec<String> =
         summary.by_verdict.iter().map(|(name, count)| format!("{name} {count}")).collect();
-    let shown = if shown.is_empty() { "there was nothing in it".to_owned() } else { shown.join(", ") };
+    let shown = if shown.is_empty() { "the file has no feedback".to_owned() } else { shown.join(", ") };
     output::print_done(&shown)?;
     match summary.problems {
         0 => Ok(()),
-        problems => Err(CliError::No(format!("not taken, or not credited any more: {problems} lines"))),
+        problems => Err(CliError::No(format!("rejected, or too late to count: {problems} lines"))),
     }
 }
 

@@ -29,7 +29,7 @@ counts the first reward for each prediction and metric, and ignores further
 ones. The exit code is 1 if the feedback was rejected or came too late to count
 as a reward.";
 
-/// About one decision, or a file about many.
+/// Feedback for one prediction, or a file with feedback for many.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true, after_help = EXAMPLES)]
 pub struct FeedbackArgs {
@@ -50,7 +50,7 @@ pub struct FeedbackArgs {
     /// Label this item of a ranked response, by its id. A success or a positive value also rewards the request
     #[arg(long, value_name = "ID", conflicts_with = "row", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     item: Option<String>,
-    /// Store the label in the inference log only: it is no reward, and is never late
+    /// Store the label in the inference log only: it is not a reward, and is never late
     #[arg(long)]
     label_only: bool,
     #[command(flatten)]
@@ -127,7 +127,7 @@ pub async fn run(server: &str, args: FeedbackArgs) -> Result<(), CliError> {
         RecordRequest { items: vec![addressed(item, target, args.label_only)], wait_counted: args.wait };
     let answer = connection::feedback(server).await?.record(request).await?.into_inner();
     let result = answer.results.into_iter().next();
-    let result = result.ok_or_else(|| CliError::No("the node has answered nothing".to_owned()))?;
+    let result = result.ok_or_else(|| CliError::No("the node returned no result".to_owned()))?;
     let text = in_words(&result);
     if is_fine(result.verdict()) { output::print_done(&text) } else { Err(CliError::No(text)) }
 }

@@ -75,8 +75,10 @@ impl TableItems {
         let cells: Vec<(String, Value)> = self.fields.iter().filter_map(cell).collect();
         let item = match cells.iter().filter(|(field, _)| OUTCOMES.contains(&field.as_str())).count() {
             0 | 1 => self.defaults.item_of_value(Value::Object(Map::from_iter(cells))).map_err(String::from),
-            _ => Err("only one of 'value', 'label' and 'flag' may be there; --map COLUMN=value picks one"
-                .to_owned()),
+            _ => {
+                Err("only one of 'value', 'label' and 'flag' may be set; --map COLUMN=value picks one"
+                    .to_owned())
+            }
         };
         Ok(Some(PlacedItem { place: format!("{} {}", origin.unit, origin.number), item }))
     }

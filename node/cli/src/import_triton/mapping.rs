@@ -103,7 +103,7 @@ impl Mapping {
             "platform" | "backend" => require_onnx(field)?,
             "ensemble_scheduling" => return Err(unfit(field, ENSEMBLE)),
             "sequence_batching" => {
-                let reason = "requests of a sequence would have to meet the same state; Starling keeps none between requests";
+                let reason = "requests of a sequence need shared state; Starling keeps none between requests";
                 return Err(unfit(field, reason));
             }
             "max_batch_size" => {
@@ -119,7 +119,8 @@ impl Mapping {
             "model_warmup" => self.remark(
                 field,
                 "model_warmup",
-                "every version is warmed by itself when it is loaded; golden samples (`--golden`) also check its answers",
+                "every version is warmed up automatically when it is loaded; golden samples (`--golden`) \
+                 also check its predictions",
             ),
             "model_operations" => self.remark(
                 field,
@@ -127,14 +128,19 @@ impl Mapping {
                 "libraries of custom operators are named in the configuration of each node",
             ),
             "response_cache" if is_set(field, "enable") => {
-                self.remark(field, "response_cache", "answers are not cached: every request runs");
+                self.remark(field, "response_cache", "responses are not cached: every request runs");
             }
             "model_transaction_policy" if is_set(field, "decoupled") => {
-                self.remark(field, "model_transaction_policy.decoupled", "every request has one answer");
+                self.remark(field, "model_transaction_policy.decoupled", "every request has one response");
             }
             "response_cache" | "model_transaction_policy" => {}
-            known @ ("batch_input" | "batch_output" | "cc_model_filenames" | "metric_tags"
-            | "model_repository_agents" | "model_metrics" | "runtime") => {
+            known @ ("batch_input"
+            | "batch_output"
+            | "cc_model_filenames"
+            | "metric_tags"
+            | "model_repository_agents"
+            | "model_metrics"
+            | "runtime") => {
                 self.remark(field, known, "has no counterpart and is left out");
             }
             unknown => self.remark(field, unknown, "is not a field that this binary knows; left out"),
@@ -213,12 +219,12 @@ impl Mapping {
                 "preferred_batch_size" => self.remark(
                     field,
                     "dynamic_batching.preferred_batch_size",
-                    "whatever waits is run together, up to max_batch_size; no size is preferred",
+                    "all queued requests are batched, up to max_batch_size; no size is preferred",
                 ),
                 "preserve_ordering" if field.value.scalar() == Some("true") => self.remark(
                     field,
                     "dynamic_batching.preserve_ordering",
-                    "answers come as they are ready; match them by request id",
+                    "responses are sent as soon as they are ready; match them by request id",
                 ),
                 "preserve_ordering" => {}
                 name => self.remark(
@@ -246,7 +252,7 @@ impl Mapping {
                 "timeout_action" if matches!(field.value.scalar(), Some("DELAY" | "1")) => self.remark(
                     field,
                     &path("timeout_action"),
-                    "a request whose time is over is refused, not put behind the others",
+                    "a request that times out is refused, not put behind the others",
                 ),
                 "timeout_action" => {}
                 "allow_timeout_override" if field.value.scalar() == Some("true") => {
@@ -292,11 +298,12 @@ impl Mapping {
                 "format" if matches!(field.value.scalar(), Some("FORMAT_NONE" | "0")) => continue,
                 _ if field.value.scalar() == Some("false") => continue,
                 "format" => {
-                    "the model's config does not say it here; clients that read it there, such as image_client.py, stop without it: tell them the layout themselves"
+                    "Starling's model config does not include it; clients that read it there, such as \
+                     image_client.py, fail unless you give them the layout"
                 }
                 "reshape" => "clients must send and get the shape that the model itself has",
                 "allow_ragged_batch" => "requests of different shapes are never run together",
-                "label_filename" => "classes are answered by number, without names from a file",
+                "label_filename" => "classes are returned by number, without names from a file",
                 "optional" => "it may be left out only if the model itself has a default for it",
                 "is_shape_tensor" => "it is a tensor like every other; shape tensors are TensorRT's",
                 _ => "has no counterpart and is left out",
@@ -315,7 +322,8 @@ impl Mapping {
             outputs.filter_map(|output| name(output).map(|name| (output, name))).collect();
         let misplaced = named.iter().zip(named.iter().skip(1)).find(|((_, name), (_, next))| name > next);
         if let Some((_, (output, name))) = misplaced {
-            let text = "Triton answers outputs in alphabetical order, Starling in the order asked for or else the model's own; clients must find them by name, not as `outputs[0]`";
+            let text = "Triton returns outputs in alphabetical order, Starling in the requested order or else the \
+             model's own; clients must find them by name, not as `outputs[0]`";
             self.remark(output, "output", &format!("'{name}': {text}"));
         }
     }
@@ -397,7 +405,7 @@ fn text(field: &TextField) -> Option<String> {
 
 fn number(field: &TextField) -> Result<i64, ImportError> {
     let word = field.value.scalar().unwrap_or("{…}");
-    whole_number(word).ok_or_else(|| unfit(field, &format!("'{word}' is not a whole number")))
+    whole_number(word).ok_or_else(|| unfit(field, &format!("'{word}' is not an integer")))
 }
 
 /// Parses a decimal number, a hexadecimal one such as `0x10`, or an octal one such as `010`.
@@ -606,10 +614,10 @@ mod tests {
             ("platform: \"ensemble\"", 1, "a pipeline of other models"),
             ("ensemble_scheduling { step { model_name: \"a\" } }", 1, "a pipeline of other models"),
             ("sequence_batching { max_sequence_idle_microseconds: 5 }", 1, "keeps none between requests"),
-            ("max_batch_size: many", 1, "'many' is not a whole number"),
-            ("max_batch_size: 0x", 1, "'0x' is not a whole number"),
-            ("max_batch_size: 0x-8", 1, "'0x-8' is not a whole number"),
-            ("max_batch_size: 09", 1, "'09' is not a whole number"),
+            ("max_batch_size: many", 1, "'many' is not an integer"),
+            ("max_batch_size: 0x", 1, "'0x' is not an integer"),
+            ("max_batch_size: 0x-8", 1, "'0x-8' is not an integer"),
+            ("max_batch_size: 09", 1, "'09' is not an integer"),
             ("instance_group { kind: KIND_TPU }", 1, "'KIND_TPU' is none of"),
         ] {
             let unfit = map(&parse(text).unwrap()).unwrap_err();

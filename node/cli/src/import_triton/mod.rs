@@ -116,7 +116,9 @@ impl Summary {
         }
         if !self.without_timeouts.is_empty() {
             notes.push(format!(
-                "the `timeout` that a client sends with a request counts here, in microseconds (10 is no 10 seconds); Triton ignores it without allow_timeout_override and a default timeout: check the clients of {}",
+                "the `timeout` that a client sends with a request counts here, in microseconds (10 is \
+                 not 10 seconds); Triton ignores it without allow_timeout_override and a default timeout: \
+                 check the clients of {}",
                 self.without_timeouts.join(", ")
             ));
         }
@@ -159,7 +161,8 @@ fn other_number(number: u64, ordinal: u64) -> Option<String> {
     let label = label(number);
     (number != ordinal).then(|| {
         format!(
-            "version {number} has number {ordinal} here: clients that ask for model_version \"{number}\" must ask for \"{label}\" instead, or they get another version or none"
+            "version {number} has number {ordinal} here: clients that request model_version \"{number}\" \
+             must request \"{label}\" instead, or they get another version or none"
         )
     })
 }
@@ -237,7 +240,7 @@ async fn route(
     request.set_timeout(timeout);
     let answer = client.set_route(request).await?;
     print_notice(model, answer.get_ref());
-    output::print_done(&format!("  {latest} answers"))
+    output::print_done(&format!("  {latest} gets all traffic"))
 }
 
 fn conclude(summary: &Summary, dry_run: bool) -> Result<(), CliError> {
@@ -295,6 +298,6 @@ mod tests {
         assert_eq!(other_number(1, 1), None);
         let warning = other_number(3, 2).unwrap_or_default();
         assert!(warning.starts_with("version 3 has number 2 here"), "{warning}");
-        assert!(warning.contains("model_version \"3\" must ask for \"v3\" instead"), "{warning}");
+        assert!(warning.contains("model_version \"3\" must request\"v3\" instead"), "{warning}");
     }
 }

@@ -45,7 +45,7 @@ pub fn read(folder: &Path) -> Result<Vec<Candidate>, CliError> {
     folders.sort();
     if is_a_model(folder, &folders) {
         return Err(CliError::Local(format!(
-            "{} is the folder of one model; the repository is the folder that it lies in",
+            "{} is the folder of one model; the repository is its parent folder",
             folder.display()
         )));
     }
@@ -166,7 +166,7 @@ mod tests {
         write(root.path(), "plain/3/model.onnx", "x");
         for model in ["configured", "plain"] {
             let refused = read(&root.path().join(model)).err().unwrap().to_string();
-            let expected = "is the folder of one model; the repository is the folder that it lies in";
+            let expected = "is the folder of one model; the repository is its parent folder";
             assert!(refused.ends_with(expected), "{refused}");
         }
         write(root.path(), "numbers/12/1/model.onnx", "x");

@@ -174,20 +174,19 @@ impl Parser<'_> {
                 '\n' => break,
                 '\\' => {
                     let Some(length) = unescape(rest, &mut text) else {
-                        return Err(
-                            self.wrong("an escape in a text is none that the format knows".to_owned())
-                        );
+                        return Err(self.wrong("a string has an unknown escape sequence".to_owned()));
                     };
                     rest = &rest[length..];
                 }
                 _ if next == quote => {
                     self.rest = rest;
-                    return String::from_utf8(text).map_err(|_| self.wrong("a text is not UTF-8".to_owned()));
+                    return String::from_utf8(text)
+                        .map_err(|_| self.wrong("a string is not UTF-8".to_owned()));
                 }
                 _ => text.extend_from_slice(next.encode_utf8(&mut [0; 4]).as_bytes()),
             }
         }
-        Err(self.wrong("a text is not closed by its quote".to_owned()))
+        Err(self.wrong("a string is not closed by its quote".to_owned()))
     }
 
     fn peek(&mut self) -> Option<char> {
@@ -323,10 +322,10 @@ mod tests {
             ("a: 1\nb 2", "line 2: 'b' is followed by neither ':' nor '{'"),
             ("a {\n b: 1", "line 2: a message is not closed by '}'"),
             ("a: [ 1 2 ]", "line 1: the list 'a' is not closed by ']'"),
-            ("a: \"x", "line 1: a text is not closed by its quote"),
-            (r#"a: "\q""#, "line 1: an escape in a text is none that the format knows"),
-            (r#"a: "\400""#, "line 1: an escape in a text is none that the format knows"),
-            (r#"a: "\xff""#, "line 1: a text is not UTF-8"),
+            ("a: \"x", "line 1: a string is not closed by its quote"),
+            (r#"a: "\q""#, "line 1: a string has an unknown escape sequence"),
+            (r#"a: "\400""#, "line 1: a string has an unknown escape sequence"),
+            (r#"a: "\xff""#, "line 1: a string is not UTF-8"),
             ("}", "line 1: '}' closes nothing"),
             ("a:", "line 1: 'a' is followed by neither ':' nor '{'"),
             (": 1", "line 1: a field's name is missing before ':'"),

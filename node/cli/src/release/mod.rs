@@ -66,7 +66,7 @@ pub struct ReleaseArgs {
     /// Print the plan, and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Release the model although it was rolled back, or a person has taken its traffic away
+    /// Release the model although it was rolled back, or a user has taken its traffic away
     #[arg(long)]
     again: bool,
     /// Name of the new version [default: as for `model push`]
@@ -179,7 +179,7 @@ impl Known {
 
 pub async fn run(server: &str, args: ReleaseArgs) -> Result<(), CliError> {
     // Dropping the work deletes the fetched files.
-    let left = "a rollout that has started goes on; run the command again to continue the release";
+    let left = "a rollout that has started continues; run the command again to continue the release";
     args.output.begin();
     unless_interrupted(left, async {
         monitor::check(server, &args.model, args.monitor.as_deref()).await?;
@@ -269,7 +269,7 @@ async fn begin(server: &str, args: &ReleaseArgs) -> Result<Begun, CliError> {
             monitored(server, args, &label, Some(name)).await
         }
         ReleaseStep::Nothing => {
-            let other = known.under_way().map(|other| format!("; rollout {} goes on", other.name)).unwrap_or_default();
+            let other = known.under_way().map(|other| format!("; rollout {} continues", other.name)).unwrap_or_default();
             output::print_done(&format!("{model} {} is this model already, so nothing changes{other}", live.label))?;
             monitored(server, args, &live.label, None).await
         }

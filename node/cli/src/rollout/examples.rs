@@ -21,7 +21,7 @@ const WIDE_COLUMNS: &[&str] = &[
     "shadow outputs",
 ];
 
-/// Of what.
+/// Arguments of `starling rollout examples`.
 #[derive(Debug, Args)]
 #[command(after_help = "Example: starling rollout examples digits --version v2 -o wide")]
 pub struct ExamplesArgs {

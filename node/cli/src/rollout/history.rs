@@ -10,7 +10,7 @@ use super::super::{CliError, get};
 use super::moment;
 use super::words::{event, measure};
 
-/// Of which.
+/// Arguments of `starling rollout history`.
 #[derive(Debug, Args)]
 #[command(after_help = "Example: starling rollout history digits-v2")]
 pub struct HistoryArgs {

@@ -59,7 +59,8 @@ fn line(gate: &RolloutGate, stable: &QualityGroup, label: &str) -> Option<String
     let measured = stable.metrics.iter().find(|metric| metric.name == name);
     let Some((low, high)) = measured.and_then(|metric| metric.low.zip(metric.high)) else {
         return Some(format!(
-            "{name}: the gate decides at {labels} labels; {label} has no {name} yet to tell whether that is enough"
+            "{name}: the gate decides at {labels} labels; {label} has no {name} yet to determine whether \
+             that is enough"
         ));
     };
     let margin = test.margin_micro as f64 / 1e6;

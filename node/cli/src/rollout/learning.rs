@@ -43,7 +43,8 @@ pub(super) async fn run(server: &str, args: DropArgs) -> Result<(), CliError> {
         let to = answer.forgotten_to_unix_us;
         let window = format!("{} to {}", moment::shown(from), moment::shown(to));
         return output::print_done(&format!(
-            "rollout {name} has forgotten the rewards of {window} (log index {}); `starling rollout history {name}` says how many",
+            "rollout {name} has discarded the rewards of {window} (log index {}); \
+             `starling rollout history {name}` shows how many",
             answer.log_index
         ));
     }

@@ -8,7 +8,7 @@ pub(super) fn parse(text: &str) -> Result<u64, String> {
 }
 
 fn parse_at(text: &str, now_us: u64) -> Result<u64, String> {
-    let invalid = || format!("'{text}' is no moment such as 2026-11-25T14:00:00Z, '1h ago' or now");
+    let invalid = || format!("'{text}' is not a time such as 2026-11-25T14:00:00Z, '1h ago' or now");
     if text == "now" {
         return Ok(now_us);
     }
@@ -43,7 +43,7 @@ mod tests {
         assert_eq!(shown(now), "2025-11-25T14:00:00Z");
         assert_eq!(shown(0), "-");
         for text in ["", "yesterday", "ago", "1 ago", "2025-11-25"] {
-            let refusal = format!("'{text}' is no moment such as 2026-11-25T14:00:00Z, '1h ago' or now");
+            let refusal = format!("'{text}' is not a time such as 2026-11-25T14:00:00Z, '1h ago' or now");
             assert_eq!(parse_at(text, now), Err(refusal));
         }
     }

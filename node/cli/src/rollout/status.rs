@@ -23,7 +23,7 @@ Exit codes with --wait:
   0  promoted or completed
   6  still running after --timeout
   7  rolled back, aborted or undone
-  8  held or paused: needs a person's decision
+  8  held or paused: needs a user's decision
 Without --wait, the exit code does not depend on the rollout's state.
 
 Example: starling rollout status digits-v2 -o json --wait --timeout 2h")]
@@ -116,7 +116,7 @@ async fn ask(server: &str, args: &RolloutStatusArgs, limit: Duration) -> Result<
     let answer = async { Ok(rollouts(server).await?.get_rollout(request).await?.into_inner()) };
     // Without this limit, a node that hangs would block the command for ever.
     tokio::time::timeout(limit, answer).await.unwrap_or_else(|_| {
-        let late = format!("{server} did not answer within {limit:?}");
+        let late = format!("{server} did not respond within {limit:?}");
         Err(tonic::Status::deadline_exceeded(late).into())
     })
 }

@@ -17,7 +17,7 @@ const UNKNOWN: &str = "-";
 pub(super) fn lines(rollout: &Rollout) -> Vec<String> {
     let mut lines = vec![headline(rollout)];
     if !rollout.why.is_empty() {
-        lines.push(format!("why: {}", rollout.why));
+        lines.push(format!("reason: {}", rollout.why));
     }
     let over = rollout.phase() == RolloutPhase::Finished;
     if over {
@@ -384,7 +384,7 @@ pub(super) mod tests {
             lines(&rollout),
             [
                 "rollout b: bandit of digits, v1 | v2, paused, stage 1 of 1 (experiment)",
-                "why: paused by local",
+                "reason: paused by local",
                 "",
                 "VERSION  ARM  WEIGHT                        REQUESTS  ERRORS  P50  P99  REWARDS  MEAN  INTERVAL      BEST",
                 "v1       v1   2%      █░░░░░░░░░░░░░░░░░░░  10        0       -    -    8        0.8   0.7 to 0.9    1%",
@@ -430,7 +430,7 @@ pub(super) mod tests {
             lines(&rollout),
             [
                 "rollout digits-v2: canary of digits, v1 -> v2, rolled back, stage 1 of 2 (shift)",
-                "why: agreement of v2 is below 98 %",
+                "reason: agreement of v2 is below 98 %",
                 "from 2025-11-25T14:00:00Z to 2025-11-25T14:01:00Z",
                 "",
                 "VERSION  ARM     WEIGHT                        REQUESTS  ERRORS  P50     P99      COMPARED  AGREED     FAILED  DROPPED  COPIES P99",

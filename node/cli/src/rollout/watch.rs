@@ -152,7 +152,7 @@ fn change_line(rollout: &Rollout) -> String {
     }
     parts.extend(rollout.gates.iter().map(|report| report.says.clone()));
     if !rollout.why.is_empty() {
-        parts.push(format!("why: {}", rollout.why));
+        parts.push(format!("reason: {}", rollout.why));
     }
     if !rollout.problem.is_empty() {
         parts.push(format!("problem: {}", rollout.problem));

@@ -71,8 +71,7 @@ impl FactorPlan {
             }
             (None, Some((model, version))) => Self::stored(server, model, version, top).await?,
             (None, None) => {
-                let missing =
-                    "--factors compares answers with other rows: name a file with some by --background";
+                let missing = "--factors needs background data: name a file of rows with --background";
                 return Err(CliError::Local(missing.to_owned()));
             }
         };

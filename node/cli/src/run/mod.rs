@@ -75,7 +75,7 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
     // `ensure` must be called while the process has a single thread.
     let scratch = scratch::of_command().map_err(|error| CliError::Local(format!("cannot start: {error}")))?;
     if let Err(reason) = text_locale::ensure(&scratch.join(scratch::LOCALE)) {
-        output::remark(&format!("models that take texts apart may not run: {reason}"));
+        output::remark(&format!("models that tokenize text may not run: {reason}"));
     }
     database::configure(databases()?);
     starling_worker::limit_memory();
@@ -101,7 +101,7 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
     let quarantine = Arc::new(quarantine(&args, target.as_ref())?);
     let loaded = OnceLock::new();
     let is_endless = args.is_of_topic() || args.is_of_lines();
-    let left = if is_endless { "what was answered stays" } else { "nothing was written" };
+    let left = if is_endless { "the predictions written so far are kept" } else { "nothing was written" };
     let work = run_to_the_end(server, args, target, Arc::clone(&quarantine), &loaded);
     let outcome = runtime.block_on(unless_interrupted(left, work));
     if matches!(outcome, Err(CliError::Interrupted(_))) {

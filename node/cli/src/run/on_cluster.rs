@@ -42,7 +42,8 @@ pub(super) async fn run(server: &str, args: RunArgs) -> Result<(), CliError> {
             steered => drop(steered?),
         }
         return output::print_done(&format!(
-            "job {name} answers from now on; `starling describe job {name}` shows how it goes, `starling job cancel {name}` ends it"
+            "job {name} is now running; `starling describe job {name}` shows its progress, \
+             `starling job cancel {name}` ends it"
         ));
     }
     let run = job::steer(server, &name, Action::Run).await?;
@@ -78,11 +79,14 @@ async fn own_name(
         }
         if args.name.is_some() {
             return Err(CliError::No(format!(
-                "there is a job {name} that works or has a schedule (`starling describe job {name}`); take another --name, or delete that one first"
+                "there is a job {name} that is running or has a schedule \
+                 (`starling describe job {name}`); choose another --name, or delete that one first"
             )));
         }
     }
-    Err(CliError::Local(format!("there are {ALIKE_MAX} jobs called like {base}; say --name")))
+    Err(CliError::Local(format!(
+        "there are {ALIKE_MAX} jobs with names like {base}; choose another with --name"
+    )))
 }
 
 fn spec(args: &RunArgs) -> Result<Value, CliError> {

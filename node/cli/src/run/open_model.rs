@@ -47,7 +47,7 @@ pub async fn open(
 }
 
 fn no_room(error: std::io::Error) -> CliError {
-    CliError::Local(format!("no room for the model: {error}"))
+    CliError::Local(format!("cannot create temporary files for the model: {error}"))
 }
 
 /// Loads a model on this machine, and prints its warnings.

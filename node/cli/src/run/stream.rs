@@ -92,7 +92,7 @@ pub(super) async fn stream_here(server: &str, args: RunArgs) -> Result<(), CliEr
 
 /// Replaces this process by a new one with the same command line.
 fn begin_again() -> ! {
-    output::remark("the broker's client does not answer; all begins again");
+    output::remark("the Kafka client does not respond; restarting");
     let mut command = std::process::Command::new("/proc/self/exe");
     let failed = command.args(std::env::args_os().skip(1)).env("TMPDIR", scratch::remove()).exec();
     output::remark(&failed.to_string());

@@ -28,7 +28,8 @@ impl StreamProgress {
         if bar.is_hidden() {
             let Stream { from, to, dead_letters, group, .. } = stream;
             output::remark(&format!(
-                "reads {from} as group {group}; answers go to {to}, messages that cannot be answered to {dead_letters}"
+                "reads {from} as group {group}; predictions go to {to}, messages that cannot be scored \
+                 to {dead_letters}"
             ));
         }
         Self { bar, told: Told { waits_for: String::new(), at: Instant::now() } }

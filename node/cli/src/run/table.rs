@@ -183,7 +183,7 @@ async fn require_apart(
     let bad_rows = SinkTarget::parse(&path, Some(sink::SinkFormat::Ndjson), None)?;
     bad_rows.require_apart(read).await.map_err(|_| {
         CliError::Local(format!(
-            "{path}: the bad rows would take the place of a file that is read; --quarantine names another one"
+            "{path}: the bad rows would overwrite an input file; --quarantine names another one"
         ))
     })
 }
@@ -198,7 +198,9 @@ pub(super) fn target(args: &RunArgs) -> Result<Option<SinkTarget>, CliError> {
         (true, true) if args.partition_by.is_empty() => return Ok(None),
         (true, true) => return Err(CliError::Local("--partition-by is for a Delta table".to_owned())),
         (false, false) => {}
-        _ => return Err(CliError::Local("a topic's answers go to a topic, and only those".to_owned())),
+        _ => {
+            return Err(CliError::Local("if --from or --to is a Kafka topic, both must be topics".to_owned()));
+        }
     }
     Ok(Some(target_of(to, args.format, args.write)?.partitioned_by(args.partition_by.clone())?))
 }

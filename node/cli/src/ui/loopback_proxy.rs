@@ -118,7 +118,7 @@ impl AccessGuard {
 
     fn judge(&self, path: &str, headers: &HeaderMap) -> Verdict {
         if headers.get(HOST).is_none_or(|host| host != self.host.as_str()) {
-            return Verdict::Refused("this door has another address");
+            return Verdict::Refused("the Host header does not match the address of this proxy");
         }
         let cookies = headers.get_all(COOKIE).iter().filter_map(|line| line.to_str().ok());
         let is_known = cookies.flat_map(|line| line.split(';')).any(|cookie| cookie.trim() == self.cookie);
@@ -128,7 +128,7 @@ impl AccessGuard {
         if path == self.first_path && !self.is_used.swap(true, Relaxed) {
             return Verdict::Enters;
         }
-        Verdict::Refused("this address lets one browser in; run `starling ui` again for another")
+        Verdict::Refused("this address signs in only one browser; run `starling ui` again for another")
     }
 }
 
@@ -136,7 +136,7 @@ async fn answer(keeper: &AccessGuard, way: &Upstream, request: Request<Incoming>
     let verdict = keeper.judge(request.uri().path(), request.headers());
     match verdict {
         Verdict::Passes => way.pass_on(request).await.unwrap_or_else(|reason| {
-            (StatusCode::BAD_GATEWAY, format!("{} does not answer: {reason}", way.address)).into_response()
+            (StatusCode::BAD_GATEWAY, format!("{} does not respond: {reason}", way.address)).into_response()
         }),
         Verdict::Enters => {
             let cookie = format!("{}; Path=/; HttpOnly; SameSite=Lax", keeper.cookie);

@@ -153,7 +153,10 @@ pub(crate) const KEYS: &[ConfigKey] = &[
     key(LIMITS, "max_request_bytes_in_flight", Field::Bytes(0, |s| &mut s.max_request_bytes_in_flight), "0",
         "Memory for the tensors of all inference requests in the node, including partly received ones. The same amount again is available for responses that clients have not read yet, a quarter of it per connection. A request that does not fit gets RESOURCE_EXHAUSTED (429), unless it is the only one. 0 means an eighth of the memory available to the node, between 64MiB and 1GiB."),
     key(LIMITS, "model_memory", Field::Bytes(0, |s| &mut s.model_memory), "0",
-        "[Memory for loaded models](../guides/operate/placement.md#the-memory-budget), including Python processes. Idle versions are unloaded to stay within it, and a version for which there is no room fails to load. 0 means the memory available to the node minus 20% or 256MiB, whichever is more; a version that does not fit is then loaded with a warning."),
+        "[Memory for loaded models](../guides/operate/placement.md#the-memory-budget), including Python \
+         processes. Idle versions are unloaded to stay within it, and a version that does not fit fails \
+         to load. 0 means the memory available to the node minus 20% or 256MiB, whichever is more; a \
+         version that does not fit is then loaded with a warning."),
     key(LIMITS, "max_artefact_bytes", Field::Bytes(1024, |s| &mut s.max_artefact_bytes), "4GiB",
         "Maximum size of a model artifact. The spelling `max_artifact_bytes` also works."),
     key(LIMITS, "max_connections", Field::Integer(1, 1_000_000, |s| &mut s.max_connections), "10000",

@@ -89,6 +89,6 @@ mod tests {
         assert!(Certificates::new(made()).is_ok());
         let mixed = CertifiedIdentity { chain: made().chain, key: made().key };
         let error = Certificates::new(mixed).err().unwrap().to_string();
-        assert!(error.contains("are of no use"), "{error}");
+        assert!(error.contains("cannot be used"), "{error}");
     }
 }

@@ -222,7 +222,9 @@ pub(super) async fn serve_connection(
     let opened = client_stream::open(stream, link.port.certificates.as_deref());
     let stream = match tokio::time::timeout(link.port.patience.slow_head, opened).await {
         Ok(Ok(stream)) => stream,
-        Ok(Err(error)) => return tracing::debug!(port, %peer, %error, "a client and this node found no TLS"),
+        Ok(Err(error)) => {
+            return tracing::debug!(port, %peer, %error, "the TLS handshake with a client failed");
+        }
         Err(_) => return link.port.count_closed("slow_head"),
     };
     link.peer.is_private.store(matches!(stream, Either::Right(_)), Ordering::Relaxed);
@@ -259,7 +261,7 @@ pub(super) async fn serve_connection(
     };
     if let Err(error) = outcome {
         // Clients often disconnect, so this is logged at debug level only.
-        tracing::debug!(port, %peer, %error, "a connection ended badly");
+        tracing::debug!(port, %peer, %error, "a connection ended with an error");
     }
     drop(permit);
 }

@@ -91,11 +91,14 @@ impl UnsentResponses {
         let is_over = |others: u64, max: u64| others > 0 && others + answer_bytes as u64 > max;
         let text = if is_over(own, own_max) {
             format!(
-                "this client has yet to take {own} bytes of earlier answers, and may leave {own_max} (a quarter of config key `max_request_bytes_in_flight`); it has to read answers as they come"
+                "this client has yet to read {own} bytes of earlier responses, and may leave {own_max} \
+                 (a quarter of config key `max_request_bytes_in_flight`); it has to read responses as \
+                 they come"
             )
         } else if is_over(all, self.room.max_bytes) {
             format!(
-                "clients have yet to take {all} bytes of answers, and {} may wait for them (config key `max_request_bytes_in_flight`); try again later",
+                "clients have yet to read {all} bytes of responses, and {} may wait for them (config key \
+                 `max_request_bytes_in_flight`); try again later",
                 self.room.max_bytes
             )
         } else {
@@ -389,7 +392,7 @@ mod tests {
         let refused = silent.check_budget(KIB).unwrap_err();
         assert!(
             matches!(&refused, InferError::Overloaded { reason: Overload::Memory, text, .. }
-                if text.contains("this client has yet to take 16384 bytes")),
+                if text.contains("this client has yet to read 16384 bytes")),
             "{refused}"
         );
         silent.check_budget(KIB - 1).expect("what is small passes");
@@ -399,7 +402,7 @@ mod tests {
         let _more = [client(&room), client(&room), client(&room)].map(|client| client.hold(16 * KIB as u64));
         assert!(room.is_short());
         let refused = other.check_budget(KIB).unwrap_err();
-        assert!(refused.to_string().contains("clients have yet to take 65536 bytes"), "{refused}");
+        assert!(refused.to_string().contains("clients have yet to read 65536 bytes"), "{refused}");
         assert_eq!(room.refused.get(), 2);
     }
 }

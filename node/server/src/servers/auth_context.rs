@@ -26,7 +26,7 @@ pub struct ModelPatterns(Option<Arc<[String]>>);
 
 /// The model may exist. Callers without access to it are not told.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("there is no model '{0}' that you may ask about")]
+#[error("there is no model '{0}' that you may access")]
 pub(super) struct ModelForbidden(String);
 
 impl AuthContext {

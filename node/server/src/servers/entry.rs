@@ -276,12 +276,13 @@ impl PortEntry {
     fn nothing_there(&self, path: &str) -> Response<ResponseBody> {
         let ports = match self.protocol {
             PortProtocol::Grpc => {
-                let text = "there is no such service or method here; reflection lists those that are";
+                let text = "there is no such service or method here; reflection lists the available ones";
                 return Status::unimplemented(text).into_http();
             }
             PortProtocol::Rest if path.starts_with("/v1/") && !path.starts_with("/v1/models/") => {
-                let text =
-                    format!("no such path: {path}; of OpenAI's there are /v1/embeddings and /v1/models");
+                let text = format!(
+                    "no such path: {path}; the OpenAI-compatible paths are /v1/embeddings and /v1/models"
+                );
                 return in_json(RestError::new(StatusCode::NOT_FOUND, text).in_object());
             }
             PortProtocol::Rest if path.starts_with("/v1/") => {

@@ -91,7 +91,9 @@ async fn on_control<T: Send + 'static>(
     let ended = tokio_util::task::AbortOnDropHandle::new(task).await;
     ended.unwrap_or_else(|failed| {
         tracing::error!(%failed, "a call with feedback has panicked");
-        Err(FeedbackError::Unavailable("the call has failed inside; see the log of this node".to_owned()))
+        Err(FeedbackError::Unavailable(
+            "the call failed with an internal error; see the log of this node".to_owned(),
+        ))
     })
 }
 

@@ -417,7 +417,7 @@ impl NamedModel {
 /// Returns the caller. The entry has identified it for every request.
 #[allow(clippy::result_large_err, reason = "tonic's handlers answer with a Status by value")]
 pub(super) fn auth(extensions: &http::Extensions) -> Result<&AuthContext, Status> {
-    extensions.get().ok_or_else(|| Status::unauthenticated("nobody knows who asks"))
+    extensions.get().ok_or_else(|| Status::unauthenticated("the caller was not identified"))
 }
 
 /// Refusals are not logged, since the client caused them.

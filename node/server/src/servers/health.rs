@@ -97,7 +97,7 @@ pub(super) fn not_ready_reason(node: &Node) -> Option<String> {
         return Some("this node has not caught up with its cluster yet".to_owned());
     }
     if !node.ready() && !node.settings.non_voting && running.awaits_vote() {
-        return Some("this node is about to get the vote of one that is silent".to_owned());
+        return Some("this node is about to get the vote of an unresponsive node".to_owned());
     }
     describe_missing(&inference.missing_versions(None)).or_else(|| inference.awaited_load())
 }

@@ -67,7 +67,8 @@ pub(super) async fn query(
     let ended = tokio::time::timeout(timeout, answer).await;
     ended.unwrap_or_else(|_| {
         Err(InferenceLogError::Mistake(format!(
-            "there is no answer within {timeout:?}: ask for less, such as one day, or give it more time"
+            "the query did not finish within {timeout:?}: select less data, such as one day, or raise \
+             the timeout"
         )))
     })
 }

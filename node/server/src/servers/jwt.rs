@@ -31,7 +31,7 @@ const DOCUMENT_BYTES_MAX: usize = 1 << 20;
 /// Most tokens whose verification is remembered, since each is sent with many requests.
 const CHECKED_MAX: usize = 10_000;
 const LACKS_SOMETHING: AuthError =
-    AuthError::JwtRefused("it lacks something: exp, iss, aud and sub have to be there");
+    AuthError::JwtRefused("a required claim is missing: exp, iss, aud and sub must be present");
 
 /// The identity provider of this node.
 pub(super) struct Provider {
@@ -107,8 +107,7 @@ impl Provider {
 
     fn check(&self, token: &str) -> Result<Claims, AuthError> {
         let refused = AuthError::JwtRefused;
-        let header =
-            decode_header(token).map_err(|_| refused("it is no JWT of an algorithm with a signature"))?;
+        let header = decode_header(token).map_err(|_| refused("it is not a signed JWT"))?;
         let keys = self.keys.load();
         let key = match &header.kid {
             Some(kid) => keys.get(kid),
@@ -118,17 +117,17 @@ impl Provider {
         let Some(key) = key else {
             self.unknown_key.notify_one();
             return Err(refused(if keys.is_empty() {
-                "this node has no keys of the issuer yet; its log says why"
+                "this node has no keys of the issuer yet; its log has the reason"
             } else {
-                "its key is none that the issuer publishes; try again in ten seconds if it is new"
+                "its key is not one that the issuer publishes; try again in ten seconds if it is new"
             }));
         };
         let decoded = decode::<Claims>(token, key, &self.validation);
         decoded.map(|decoded| decoded.claims).map_err(|error| match error.kind() {
             ErrorKind::ExpiredSignature => refused("it has expired; get another one there"),
-            ErrorKind::ImmatureSignature => refused("it is not valid yet: does this node's clock go right?"),
+            ErrorKind::ImmatureSignature => refused("it is not valid yet: check this node's clock"),
             ErrorKind::InvalidAudience => refused("it is for another audience (`jwt_audience`)"),
-            ErrorKind::InvalidIssuer => refused("it is of another issuer (`jwt_issuer`)"),
+            ErrorKind::InvalidIssuer => refused("it is from another issuer (`jwt_issuer`)"),
             ErrorKind::InvalidAlgorithm => refused("it is signed by another algorithm (`jwt_algorithm`)"),
             ErrorKind::InvalidSignature => refused("its signature is wrong"),
             _ => LACKS_SOMETHING,
@@ -157,10 +156,13 @@ impl Provider {
                 Ok(Err(error)) => tracing::warn!(
                     %error,
                     issuer = self.issuer,
-                    "its keys were not fetched; the known ones stay"
+                    "cannot fetch the identity provider's keys; the known keys stay in use"
                 ),
                 Err(_) => {
-                    tracing::warn!(issuer = self.issuer, "its keys did not come in time; the known ones stay")
+                    tracing::warn!(
+                        issuer = self.issuer,
+                        "fetching the identity provider's keys timed out; the known keys stay in use"
+                    )
                 }
             }
             tokio::time::sleep(requested.clamp(FETCH_AGAIN_AFTER, FETCH_EVERY)).await;
@@ -178,7 +180,10 @@ impl Provider {
         let address = format!("{}/.well-known/openid-configuration", self.issuer.trim_end_matches('/'));
         let configuration: Configuration = get(client, &address).await?;
         if configuration.issuer != self.issuer {
-            return Err(FetchError::Invalid(format!("it calls itself '{}'", configuration.issuer)));
+            return Err(FetchError::Invalid(format!(
+                "its discovery document has the issuer '{}'",
+                configuration.issuer
+            )));
         }
         let set: JwkSet = get(client, &configuration.jwks_uri).await?;
         let mut keys = HashMap::new();
@@ -203,7 +208,7 @@ async fn get<T: serde::de::DeserializeOwned>(client: &Client, address: &str) -> 
         .map_err(|error| FetchError::Invalid(format!("an address is invalid: {error}")))?;
     // Nobody in between may be able to change the keys, so redirects are not followed either.
     if url.scheme() != "https" && !is_loopback(&url) {
-        return Err(FetchError::Invalid(format!("{}: keys come over https:// only", redacted(&url))));
+        return Err(FetchError::Invalid(format!("{}: keys are fetched over https:// only", redacted(&url))));
     }
     let request = Request::get(&url).retry(Retry::NEVER).follow_redirects(false);
     Ok(client.json(&request.body_bytes_max(DOCUMENT_BYTES_MAX)).await?)

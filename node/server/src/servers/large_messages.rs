@@ -68,7 +68,7 @@ impl LargeMessageThreads {
 }
 
 fn failed(error: &dyn std::error::Error) -> Response<Body> {
-    tracing::error!(%error, "a large request has failed inside");
+    tracing::error!(%error, "a large request failed with an internal error");
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
     response

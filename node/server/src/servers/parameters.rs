@@ -95,7 +95,7 @@ fn text(key: &str, parameter: &InferParameter) -> Result<String, InferError> {
         Some(ParameterChoice::StringParam(text)) => Ok(text.clone()),
         Some(ParameterChoice::Int64Param(number)) => Ok(number.to_string()),
         Some(ParameterChoice::Uint64Param(number)) => Ok(number.to_string()),
-        _ => Err(wrong(key, "a string or a whole number")),
+        _ => Err(wrong(key, "a string or an integer")),
     }
 }
 

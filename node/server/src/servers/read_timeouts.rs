@@ -46,7 +46,7 @@ impl From<Duration> for ReadLimits<'_> {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ReadAbort {
     /// The client has stopped sending.
-    #[error("next to nothing more of the request body came for {waited:?}")]
+    #[error("the request body stalled: too little data arrived for {waited:?}")]
     Stalled {
         /// Time that the node has waited.
         waited: Duration,

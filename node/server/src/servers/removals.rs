@@ -50,7 +50,8 @@ impl Removals {
         }
         let task = start();
         let handle = task.abort_handle();
-        let failed = |_| Err(Status::internal("the removal has failed inside; see the log of this node"));
+        let failed =
+            |_| Err(Status::internal("the removal failed with an internal error; see the log of this node"));
         let pending = task.map(move |ended| ended.unwrap_or_else(failed)).boxed().shared();
         removals.push_back((key, handle, pending.clone()));
         Some(pending)

@@ -25,7 +25,7 @@ pub(super) async fn load(
     tokio::select! {
         loaded = running(node)?.inference.wait_until_loaded(model, timeout) => loaded,
         () = node.stopping.cancelled() => Err(InferError::Unavailable(
-            format!("failed to load '{model}': this node is stopping; ask another one"),
+            format!("failed to load '{model}': this node is stopping; try another one"),
         )),
     }
 }

@@ -78,16 +78,18 @@ pub enum AuthError {
     )]
     NotLocal,
     /// The token could be read on its way.
-    #[error("this node answers under TLS only: ask https://")]
+    #[error("this node requires TLS: use https://")]
     InTheClear,
     /// The request needs a token.
     #[error(
-        "say who you are: `authorization: Bearer TOKEN`, or `starling login https://HOST:GRPC_PORT`; `starling token create` makes a token"
+        "authentication is required: use `authorization: Bearer TOKEN`, or \
+         `starling login https://HOST:GRPC_PORT`; `starling token create` makes a token"
     )]
     Nobody,
     /// The token is mistyped, deleted or invented.
     #[error(
-        "this token is not known here: it was not copied whole, is deleted, or comes from an old secret of the cluster; `starling token create` makes another"
+        "this token is not known here: it was not copied completely, is deleted, or comes from an old \
+         secret of the cluster; `starling token create` makes another"
     )]
     UnknownToken,
     #[error("this token has expired; `starling token create` makes another")]
@@ -109,7 +111,8 @@ pub enum AuthError {
     /// The request comes from a web page of another site, which could misuse the rights of the person who
     /// visits it.
     #[error(
-        "this comes from a web page that is not of this node; to let it send predictions, list its origin in the config key `cors_origins`; for the web UI, use the address localhost"
+        "this comes from a web page of another origin; to let it send predictions, list its origin in \
+         the config key `cors_origins`; for the web UI, use the address localhost"
     )]
     OtherSite,
     /// The caller is known, but its role is too small.

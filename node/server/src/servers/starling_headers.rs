@@ -94,9 +94,9 @@ pub(super) fn min_epoch(headers: &HeaderMap) -> Result<Option<u64>, InferError> 
     let Some(value) = text(headers, &MIN_EPOCH)? else { return Ok(None) };
     match value.parse() {
         Ok(epoch) => Ok(Some(epoch)),
-        Err(_) => Err(InferError::InvalidArgument(format!(
-            "{MIN_EPOCH} '{value}' is not an epoch (a whole number)"
-        ))),
+        Err(_) => {
+            Err(InferError::InvalidArgument(format!("{MIN_EPOCH} '{value}' is not an epoch (an integer)")))
+        }
     }
 }
 

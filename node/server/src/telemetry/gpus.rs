@@ -49,10 +49,10 @@ pub enum NoGpus {
     #[error("NVML cannot be used: {0}")]
     Nvml(#[from] NvmlError),
     /// The driver runs and finds no GPU.
-    #[error("the driver knows of none")]
+    #[error("the driver reports no GPU")]
     None,
     /// Creating the metrics failed, which is a mistake in this file.
-    #[error("their metrics cannot be made: {0}")]
+    #[error("cannot create the GPU metrics: {0}")]
     Metrics(#[from] prometheus::Error),
 }
 
@@ -170,7 +170,7 @@ impl Collector for Gpus {
     fn collect(&self) -> Vec<MetricFamily> {
         for &(number, _) in &self.reported {
             if let Err(error) = self.observe(number) {
-                tracing::debug!(%error, number, "a GPU does not answer");
+                tracing::debug!(%error, number, "a GPU does not respond");
             }
         }
         self.metrics.all().iter().flat_map(|gauge| gauge.collect()).collect()

@@ -22,7 +22,7 @@ static STDERR: Mutex<Lines> = Mutex::new(Lines { lost: 0, is_torn: false, held_u
 
 /// Number of lines since the start that stderr did not accept.
 pub(crate) static LINES_DROPPED: LazyLock<IntCounter> = LazyLock::new(|| {
-    let help = "Lines of the log that were dropped because stderr did not take them.";
+    let help = "Lines of the log that were dropped because stderr did not accept them.";
     #[expect(clippy::expect_used, reason = "the name is a constant, and a valid one")]
     IntCounter::new("starling_log_lines_dropped_total", help).expect("a valid name")
 });
@@ -43,7 +43,7 @@ impl Write for LogLine {
         drop(lines);
         match lost_before {
             Ok(0) => {}
-            Ok(lost) => tracing::warn!(lost, "lines of this log are missing: stderr did not take them"),
+            Ok(lost) => tracing::warn!(lost, "lines of this log are missing: stderr did not accept them"),
             Err(_) => LINES_DROPPED.inc(),
         }
         Ok(line.len())

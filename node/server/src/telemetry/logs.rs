@@ -74,17 +74,18 @@ pub fn start_logs(format: &str, level: &str, exported: Option<LogExportLayer>) -
 fn log_panic(panic: &PanicHookInfo<'_>) {
     let backtrace = Backtrace::capture();
     let backtrace = (backtrace.status() == BacktraceStatus::Captured).then(|| backtrace.to_string());
-    tracing::error!(thread = std::thread::current().name(), %panic, backtrace, "a defect: something has panicked");
+    tracing::error!(thread = std::thread::current().name(), %panic, backtrace, "internal error: a thread has panicked");
 }
 
 fn filter(level: &str) -> Result<EnvFilter, String> {
     if let Some(word) = no_level(level) {
         return Err(format!(
-            "key 'log_level': '{word}' is no level; write error, warn, info, debug, trace or off, or name a target with its level, such as starling_raft=debug"
+            "key 'log_level': '{word}' is not a level; write error, warn, info, debug, trace or off, or \
+             name a target with its level, such as starling_raft=debug"
         ));
     }
     EnvFilter::try_new(directives(level))
-        .map_err(|error| format!("key 'log_level' is '{level}', which is no filter: {error}"))
+        .map_err(|error| format!("key 'log_level' is '{level}', which is not a filter: {error}"))
 }
 
 /// Returns a word that stands alone and is not a level. The filter would take it for the only target to log,
@@ -133,7 +134,7 @@ mod tests {
         for (refused, word) in [("warning", "warning"), ("info,starling_raft", "starling_raft")] {
             let reason = filter(refused).err().unwrap();
             let expected =
-                format!("key 'log_level': '{word}' is no level; write error, warn, info, debug, trace");
+                format!("key 'log_level': '{word}' is not a level; write error, warn, info, debug, trace");
             assert!(reason.starts_with(&expected), "{reason}");
         }
         assert!(filter("starling_raft=loud").is_err());

@@ -78,15 +78,17 @@ impl Metrics {
                 &["port", "reason"],
                 "Stalled client connections that were closed, by port and reason (nothing_taken, slow_head).",
             )?,
-            unsent_answer_bytes: registry
-                .gauge("starling_unsent_answer_bytes", "Bytes of answers that clients have not taken yet.")?,
+            unsent_answer_bytes: registry.gauge(
+                "starling_unsent_answer_bytes",
+                "Bytes of responses that clients have not read yet.",
+            )?,
             unsent_answers_refused: registry.counter(
                 "starling_unsent_answers_refused_total",
                 "Requests rejected because unread responses had reached their memory limit.",
             )?,
             ready: registry.gauge(
                 "starling_ready",
-                "1 while this node can answer predictions for every version that a route names.",
+                "1 while this node can serve predictions for every version that a route names.",
             )?,
             raft: RaftMetrics::new(&registry)?,
             registry,
@@ -141,7 +143,7 @@ impl RaftMetrics {
             is_leader: gauge("starling_raft_is_leader", "1 on the leader.")?,
             quorum: gauge(
                 "starling_raft_quorum",
-                "1 while this node has heard from a quorum (or its leader) within the lease.",
+                "1 while this node has had contact with a quorum (or its leader) within the lease.",
             )?,
             last_log_index: gauge("starling_raft_last_log_index", "Last entry in this node's log.")?,
             committed_index: gauge("starling_raft_committed_index", "Last entry known to be committed.")?,
@@ -160,7 +162,7 @@ impl RaftMetrics {
             )?,
             left_out_nodes: gauge(
                 "starling_gossip_left_out_nodes",
-                "Running nodes that gossip at this node has no room for.",
+                "Running nodes that gossip at this node has no capacity for.",
             )?,
             members: gauge("starling_members", "Members of the cluster, as this node has applied the log.")?,
         })

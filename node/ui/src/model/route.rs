@@ -243,7 +243,7 @@ fn question(model: &str, fields: &Fields) -> Result<SetRouteRequest, Status> {
                 continue;
             }
             "epoch" => {
-                let invalid = |_| Status::invalid_argument(format!("epoch: '{value}' is no whole number"));
+                let invalid = |_| Status::invalid_argument(format!("epoch: '{value}' is not an integer"));
                 question.expected_epoch = value.parse().map_err(invalid)?;
                 continue;
             }

@@ -96,7 +96,7 @@ pub(super) fn type_in_words(tensor: &Tensor) -> &str {
         "BYTES" => "text",
         "BOOL" => "yes or no",
         _ if is_float(tensor) => "number",
-        _ => "whole number",
+        _ => "integer",
     }
 }
 

@@ -30,7 +30,7 @@ pub(super) use history::RolloutHistoryCache;
 
 /// Time for the leader to answer. `page.js` gives up after ten seconds.
 const PATIENCE: Duration = Duration::from_secs(4);
-const NO_QUORUM: &str = "this node hears no quorum";
+const NO_QUORUM: &str = "this node cannot reach a quorum";
 
 /// A rollout with the answers of all calls. A call that failed leaves its error.
 struct RolloutData {

@@ -147,7 +147,7 @@ fn a_canary_that_waits_for_a_person_shows_its_stages_evidence_and_history() {
         &[
             &format!("A canary of <a href=\"../models/%3Cb%3E%26%22\">{ESCAPED}</a>, from v8 to v9."),
             "<p class=\"long\">Ask &lt;Ann&gt;.</p>",
-            "waits for a person</span>",
+            "waits for an operator</span>",
             "<li class=\"done\"><b>5%</b><time datetime=\"2026-12-22T12:30:00Z\">12:30</time>, passed</li>",
             "<li aria-current=\"step\"><b>25%</b><time datetime=\"2026-12-22T12:40:00Z\">12:40</time>, now</li>",
             "<li><b>50%</b>10m</li>",

@@ -165,7 +165,9 @@ impl LocalScorer {
                 "each row runs alone, because {reason}. If a prediction never depends on the other rows or on their order, --max-batch 1024 turns batching on"
             )),
             None if self.takes_many_rows() || self.rows_max() == 1 => {}
-            None => warn("each row runs alone: the model takes no more, or may answer otherwise"),
+            None => warn(
+                "each row runs alone: the model takes one row at a time, or batching may change its predictions",
+            ),
         }
     }
 
@@ -295,7 +297,8 @@ fn open(
         .map_err(|error| invalid(error.to_string()))?;
     if kind.needs_python() && !may_be_code {
         return Err(ScoringError::Setup(format!(
-            "{name} is a Python model: its code would run here, with all your rights. --trust-code lets it"
+            "{name} is a Python model: its code would run here, with all your rights. --trust-code \
+             allows that"
         )));
     }
     // ONNX Runtime need not know the device of a Python model.

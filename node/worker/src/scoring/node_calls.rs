@@ -196,7 +196,7 @@ async fn infer(
     match called.await {
         Err(status) => Ok(vec![attempt_of_call(&status, !attempts.is_empty(), false)?; count]),
         Ok(()) if attempts.len() == count => Ok(attempts),
-        Ok(()) => Err(CallError::Broken("the node has left out some answers".to_owned())),
+        Ok(()) => Err(CallError::Broken("the node has left out some responses".to_owned())),
     }
 }
 
@@ -243,7 +243,7 @@ pub(super) async fn answer_rows(
                         let rows =
                             rows.iter().map(|row| left.get_mut(*row as usize)?.take()).collect::<Option<_>>();
                         let rows =
-                            rows.ok_or_else(|| Status::internal("the node has answered a row twice"))?;
+                            rows.ok_or_else(|| Status::internal("the node has returned a row twice"))?;
                         take(RowAnswers { rows, result, decisions, defaults });
                     }
                     Err(refusal) => reason = refusal,
@@ -275,7 +275,7 @@ impl RowAnswers {
             let own = match &together {
                 None => result.clone(),
                 Some(Some(together)) => Ok(together.row(place)),
-                Some(None) => Err("the node's answer does not have its row".to_owned()),
+                Some(None) => Err("the node's response does not have its row".to_owned()),
             };
             let with_parameters = |mut response: ModelInferResponse| {
                 for (name, texts) in [("starling_decision", &decisions), (DEFAULTS, &defaults)] {

@@ -105,7 +105,7 @@ fn start(automation: &Arc<Resource>, run: AutomationRun) -> Result<(String, Opti
     if let Some(pause) = pause_of(automation) {
         let by = pause.by;
         return Err(Status::failed_precondition(format!(
-            "automation '{name}' is paused by {by}; `starling automation resume {name}` lets it go on"
+            "automation '{name}' is paused by {by}; `starling automation resume {name}` resumes it"
         )));
     }
     let runs = runs_of(automation);

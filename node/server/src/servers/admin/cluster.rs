@@ -68,7 +68,8 @@ pub(super) fn missing_voters(this_node: NodeId, raft: &RaftStatus, live: &BTreeS
         raft.voters.iter().filter(|voter| !live.contains(voter)).map(NodeId::to_string).collect();
     match (silent.as_slice(), raft.leader.filter(|leader| *leader != this_node)) {
         ([], Some(leader)) => format!(
-            "All voters are alive, but node {this_node} does not hear from the leader, node {leader}: check the link between them"
+            "All voters are alive, but node {this_node} has no contact with the leader, node {leader}: \
+             check the link between them"
         ),
         ([], None) => {
             "All voters are alive: an election is under way, or the network between them is down".to_owned()

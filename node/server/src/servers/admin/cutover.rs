@@ -48,7 +48,11 @@ pub(super) fn warning(
             if !found.is_empty() {
                 warnings.push(format!("unlike the service, '{}' {}", candidate.label, listed(&found)));
                 if candidate.contract.is_none() {
-                    warnings.push(format!("a version answers in the service's shape if it has all its outputs, and is pushed under a new label while '{}' has the traffic", live.label));
+                    warnings.push(format!(
+                        "a version responds in the service's shape if it has all its outputs, and is pushed \
+                     under a new label while '{}' has the traffic",
+                        live.label
+                    ));
                 }
             }
         }
@@ -235,7 +239,7 @@ fn compare(expected: &[&Value], written: &Value, path: &str, found: &mut Vec<Str
                     Some(inner) => compare(&values, inner, &child(path, key), found),
                     None if key == OTHER_KEYS => {
                         found.push(match keys.iter().find(|key| key.as_str() != OTHER_KEYS) {
-                            Some(sibling) => format!("lacks the keys beside `{}`", child(path, sibling)),
+                            Some(sibling) => format!("lacks the keys next to `{}`", child(path, sibling)),
                             None => format!("lacks the keys of {name}"),
                         })
                     }

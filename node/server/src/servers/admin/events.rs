@@ -166,7 +166,8 @@ async fn send_newest(
     match (failure, next) {
         (Some(status), _) => Err(status),
         (None, Some(before)) if found.len() < limit => Err(Status::deadline_exceeded(format!(
-            "{timeout:?} were enough to search back to log index {before}; ask for those before it"
+            "the search timed out after {timeout:?} at log index {before}; request the events before \
+             that index to continue"
         ))),
         (None, _) => Ok(()),
     }

@@ -49,7 +49,8 @@ async fn of_decision(
     let epoch = decision.epoch.get();
     if epoch > applied.index.get() {
         return Err(Status::not_found(format!(
-            "the id says epoch {epoch}, and this node has come to log index {}; ask another node, or is it of another cluster?",
+            "the id names revision {epoch}, but this node has only reached log index {}; try another \
+             node, or check whether the id is from another cluster",
             applied.index
         )));
     }
@@ -70,14 +71,14 @@ async fn of_key(
     timeout: Duration,
 ) -> Result<Explanation, Status> {
     if request.model.is_empty() || request.key.is_empty() {
-        return Err(Status::invalid_argument("name a decision, or a model and a key"));
+        return Err(Status::invalid_argument("specify a prediction id, or a model and a key"));
     }
     let applied = running.consensus.applied();
     let model = match request.at_index {
         0 => routed_model(&applied.state, &request.model),
         at if at > applied.index.get() => {
             return Err(Status::not_found(format!(
-                "at_index: {at} lies ahead; this node has come to log index {}",
+                "at_index: {at} is in the future; this node has reached log index {}",
                 applied.index
             )));
         }
@@ -86,12 +87,13 @@ async fn of_key(
     let model: Arc<RoutedModel> = model.ok_or_else(|| {
         if applied.state.models.get(&request.model).is_some() && request.at_index > 0 {
             return Status::not_found(format!(
-                "at_index: model '{}' was not there yet at log index {}; `starling events` shows since when it is",
+                "at_index: model '{}' did not exist yet at log index {}; `starling events` shows when it \
+                 was created",
                 request.model, request.at_index
             ));
         }
         Status::not_found(format!(
-            "model '{}' is not found; `starling get models` lists what there is",
+            "model '{}' is not found; `starling get models` lists the models",
             request.model
         ))
     })?;
@@ -109,7 +111,7 @@ fn metadata(texts: &BTreeMap<String, String>) -> Result<HeaderMap, Status> {
     let mut headers = HeaderMap::with_capacity(texts.len());
     for (name, text) in texts {
         let invalid =
-            || Status::invalid_argument(format!("metadata.{name}: is no name and text of metadata"));
+            || Status::invalid_argument(format!("metadata.{name}: is not a valid metadata name and value"));
         let header: HeaderName = name.parse().map_err(|_| invalid())?;
         headers.insert(header, HeaderValue::from_str(text).map_err(|_| invalid())?);
     }

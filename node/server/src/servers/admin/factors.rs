@@ -43,7 +43,7 @@ pub(super) async fn of_decision(
     let decision = request.decision.parse::<Decision>().map_err(invalid)?;
     let state = running.consensus.applied().state;
     let model = state.models.iter().find(|model| model.id == decision.model_id);
-    let model = model.ok_or_else(|| Status::not_found("the model of this decision was deleted"))?;
+    let model = model.ok_or_else(|| Status::not_found("the model of this prediction was deleted"))?;
     caller.models.check(model.name.as_str())?;
     let sql = format!(
         "SELECT * FROM \"{}\" WHERE decision = '{decision}' AND outcome = 'OK' ORDER BY \"row\"",
@@ -58,7 +58,10 @@ pub(super) async fn of_decision(
     })?;
     let version = model.versions.values().find(|version| version.label.as_str() == label);
     let version = version.ok_or_else(|| {
-        Status::not_found(format!("version {label} of model '{}', which answered, was deleted", model.name))
+        Status::not_found(format!(
+            "version {label} of model '{}', which made the prediction, was deleted",
+            model.name
+        ))
     })?;
     let background = background_of(running, &state, model, version).await?;
     let top = match request.top {
@@ -134,9 +137,8 @@ pub(super) async fn background(
 }
 
 pub(super) fn named<'a>(state: &'a State, name: &str) -> Result<&'a Arc<Model>, Status> {
-    let missing = || {
-        Status::not_found(format!("model '{name}' is not found; `starling get models` lists what there is"))
-    };
+    let missing =
+        || Status::not_found(format!("model '{name}' is not found; `starling get models` lists the models"));
     state.models.get(name).ok_or_else(missing)
 }
 
@@ -178,7 +180,7 @@ async fn asked_again(
         Some(request) if !cases.decisions.is_empty() => Ok((request, cases.decisions.len() as u32)),
         _ => Err(Status::failed_precondition(match cases.unfit.as_str() {
             "" => format!("the inference log has no predictions of model '{}'", model.name),
-            reason => format!("what was recorded does not fit version {}: {reason}", version.label),
+            reason => format!("the logged request does not fit version {}: {reason}", version.label),
         })),
     }
 }

@@ -86,7 +86,8 @@ async fn write_until_in_force(
             Ok(Accepted { log_index: LogIndex::new(route.epoch.get()), ..accepted })
         }
         Some(_) => Err(Status::aborted(format!(
-            "another change of the route of model '{model}' took the place of this one before it was in force; `starling route show {model}` says what is"
+            "another change of the route of model '{model}' replaced this one before it was in force; \
+             `starling route show {model}` shows the current route"
         ))),
     }
 }
@@ -104,11 +105,12 @@ async fn settled(
     };
     let settled = async { applied.wait_for(is_settled).await.map(|applied| applied.clone()) };
     if let Ok(settled) = tokio::time::timeout(caller.timeout, settled).await {
-        return settled.map_err(|_| Status::unavailable("this node is stopping; ask another one"));
+        return settled.map_err(|_| Status::unavailable("this node is stopping; try another one"));
     }
     let held_up = of_model(&applied.borrow(), model).map(|(_, route)| held_up(route)).unwrap_or_default();
     Err(Status::deadline_exceeded(format!(
-        "the route of model '{model}' is written, and not in force on every node after {:?}{held_up}; it goes on by itself: `starling route show {model}` says how it stands",
+        "the route of model '{model}' is written, and not in force on every node after {:?}{held_up}; \
+         the switch continues in the background: `starling route show {model}` shows its status",
         caller.timeout
     )))
 }

@@ -38,7 +38,7 @@ pub(super) async fn steer(
             Action::Run
                 if spec_of::<Job>(job).is_some_and(|job| job.is_stream()) && active_run(&runs).is_some() =>
             {
-                return Err(refused("is a stream, and goes on already"));
+                return Err(refused("is a stream, and is already running"));
             }
             Action::Run => {
                 let now = Timestamp::now();
@@ -46,7 +46,7 @@ pub(super) async fn steer(
                 (id.clone(), vec![new_run(job, &id, now)])
             }
             Action::Cancel => {
-                let going = active_run(&runs).ok_or_else(|| refused("has no run that goes on"))?;
+                let going = active_run(&runs).ok_or_else(|| refused("has no run in progress"))?;
                 return Ok((going.id.clone(), Some(cancellation(&caller, job, going))));
             }
             Action::Resume => {

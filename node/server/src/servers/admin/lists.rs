@@ -283,7 +283,7 @@ fn version_wire(running: &RunningNode, model: &Model, version: &Version) -> Vers
         Phase::Registered => ("registered", missing_somewhere()),
         Phase::Ready => ("ready", missing_somewhere()),
         Phase::Failed(reason) => ("failed", reason.clone()),
-        Phase::Retired => ("retired", "another version has taken its place".to_owned()),
+        Phase::Retired => ("retired", "another version has replaced it".to_owned()),
     };
     let classes = running.inference.classes(model, version);
     VersionWire {

@@ -124,7 +124,7 @@ impl AdminService {
             Ok(Err(_)) => Err(Status::deadline_exceeded(format!("{TIMED_OUT} {timeout:?}"))),
             Err(failed) => {
                 tracing::error!(%failed, "an administrative call has panicked");
-                Err(Status::internal("the call has failed inside; see the log of this node"))
+                Err(Status::internal("the call failed with an internal error; see the log of this node"))
             }
         }
     }
@@ -333,7 +333,9 @@ impl AdminService {
         request: ListDecisionsRequest,
     ) -> Result<ListDecisionsResponse> {
         if request.model.is_empty() && !caller.models.are_all() {
-            return Err(Status::invalid_argument("name a model: your token is for some of them"));
+            return Err(Status::invalid_argument(
+                "name a model: your token is restricted to specific models",
+            ));
         }
         caller.models.check(&request.model)?;
         self.on_control(caller.timeout, decisions::list(self.node.clone(), request, caller.timeout)).await

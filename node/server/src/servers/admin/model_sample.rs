@@ -68,7 +68,7 @@ pub(super) async fn categories(
         async move { other.model_categories(request).await }
     };
     let (mut answers, _) = query_selected(running, timeout, (holder, false), || here, ask).await?;
-    answers.pop().ok_or_else(|| Status::unavailable("the node that has the version does not answer"))
+    answers.pop().ok_or_else(|| Status::unavailable("the node that has the version does not respond"))
 }
 
 fn holder(running: &RunningNode, request: &ModelSampleRequest) -> Option<u64> {

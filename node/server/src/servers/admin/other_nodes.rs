@@ -121,7 +121,7 @@ pub(super) fn client(running: &RunningNode, node_id: NodeId) -> Result<OtherNode
     // Just after a node has joined, the leader may know of it before gossip does.
     let is_healthy = running.peers.health().borrow().healthy.contains(&node_id);
     if !is_healthy && !running.peers.live().borrow().contains_key(&node_id) {
-        return Err(Status::unavailable("nothing is heard of it"));
+        return Err(Status::unavailable("it is unreachable"));
     }
     let channel = running.peers.channel(node_id).map_err(|error| Status::unavailable(error.to_string()))?;
     Ok(PeerAdminClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX))

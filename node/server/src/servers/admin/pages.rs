@@ -81,7 +81,7 @@ pub(super) async fn reader(running: &RunningNode) -> Result<EventReader, Status>
 /// Does not keep the lock, which a stopping node needs.
 pub(super) async fn of_cluster<T>(running: &RunningNode, get: fn(&ClusterNode) -> T) -> Result<T, Status> {
     let cluster = running.cluster.read().await;
-    cluster.as_ref().map(get).ok_or_else(|| Status::unavailable("this node is stopping; ask another one"))
+    cluster.as_ref().map(get).ok_or_else(|| Status::unavailable("this node is stopping; try another one"))
 }
 
 pub(super) fn unreadable(error: &HistoryError) -> Status {

@@ -145,7 +145,7 @@ async fn keep_origin(
     let request_id = RequestId::new(Uuid::now_v7());
     let proposed = running.consensus.propose(principal, request_id, Command::Model(command), caller.timeout);
     let refused = proposed.await.err()?;
-    Some(format!("where it came from is not kept: {refused}"))
+    Some(format!("the version's origin was not stored: {refused}"))
 }
 
 /// If this fails, the leader stores the classes that the nodes report.
@@ -231,9 +231,7 @@ async fn replace_failed(
     let deleted =
         consensus.propose(&caller.principal, request_id, Command::Model(delete), caller.timeout).await;
     match deleted {
-        Ok(_) => {
-            Ok(Some(format!("it takes the place of version {ordinal}, which had failed and is deleted")))
-        }
+        Ok(_) => Ok(Some(format!("it replaces version {ordinal}, which had failed and is deleted"))),
         Err(ProposeError::Rejected(_)) => Ok(None),
         Err(error) => Err(propose_status(&error)),
     }
@@ -291,7 +289,7 @@ async fn receive(
     }
     if announced_bytes > 0 && announced_bytes != received_bytes {
         return Err(Status::invalid_argument(format!(
-            "{announced_bytes} bytes were announced and {received_bytes} came; push it again"
+            "{announced_bytes} bytes were announced and {received_bytes} were received; push it again"
         )));
     }
     Ok(())

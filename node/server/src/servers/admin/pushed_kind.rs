@@ -28,7 +28,9 @@ pub(super) fn check(
         return Err(propose_status(&Rejection::FeatureNotEnabled { needed, current: readable }.into()));
     }
     if !is_code && *kind != ModelKind::Trees && settings.max_memory_bytes.is_some() {
-        return Err(invalid("maxMemory (--max-memory) is for Python models, and this is none; leave it out"));
+        return Err(invalid(
+            "maxMemory (--max-memory) is for Python models, and this is not one; leave it out",
+        ));
     }
     let of_local_runs = [
         ("instances", settings.instances > 0),

@@ -30,7 +30,7 @@ pub(super) fn found(
     models: &ModelPatterns,
 ) -> Result<Vec<(String, SeriesId)>, Status> {
     if things.len() > THINGS_MAX {
-        return Err(Status::invalid_argument(format!("rates_of has more than {THINGS_MAX} things")));
+        return Err(Status::invalid_argument(format!("rates_of has more than {THINGS_MAX} entries")));
     }
     let mut found = Vec::with_capacity(things.len());
     for thing in things {

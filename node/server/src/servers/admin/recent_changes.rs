@@ -63,7 +63,7 @@ pub(super) async fn add(
                 // The node is still fetching its history, which is a finding of its own.
                 Err(status) if status.code() == Code::Unavailable => return,
                 Err(status) => {
-                    tracing::warn!(%status, "the history does not say what changed before a problem");
+                    tracing::warn!(%status, "cannot search the event history for changes before a problem");
                     return;
                 }
             },

@@ -63,7 +63,7 @@ pub(super) async fn gather(
     let healthy = running.peers.health().borrow().healthy.clone();
     if let Some(node) = silent.iter().find(|node| healthy.iter().any(|id| id.get() == node.node_id)) {
         return Err(Status::unavailable(format!(
-            "node {} did not say which fields its recent requests had: {}; try again",
+            "node {} did not report which fields its recent requests had: {}; try again",
             node.node_id, node.why
         )));
     }

@@ -84,7 +84,10 @@ pub(super) async fn remove(
     }
     let start = || tokio::spawn(carry_out(node.clone(), caller, key, request.if_safe));
     tokio::time::timeout_at(deadline, node.removals.join(key, start)).await.unwrap_or_else(|_| {
-        let text = format!("node {member} is still handing over its data; its removal goes on, and `starling get nodes` shows when it is done");
+        let text = format!(
+            "node {member} is still handing over its data; its removal continues, and `starling get nodes` \
+         shows when it is done"
+        );
         Err(marked(Status::deadline_exceeded(text), REMOVAL_GOES_ON))
     })
 }

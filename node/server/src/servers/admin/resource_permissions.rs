@@ -33,14 +33,16 @@ pub(super) fn check(
     security::check(caller.role, least)?;
     if key.kind.as_str() == Token::NAME && document.is_some_and(allows_code) {
         caller.code.map_err(|reason| {
-            let what = "this token would allow to push models that are code, which can do whatever the node's user can";
+            let what = "this token would allow pushing models that contain code, which can do whatever the node's \
+             user can";
             Status::permission_denied(format!("{what} (`code: false` prevents it). To make it: {reason}"))
         })?;
     }
     if key.kind.as_str() == Automation::NAME && document.is_some_and(pushes_code) {
         caller.code.map_err(|reason| {
             let what =
-                "this automation would push models that are code, which can do whatever the node's user can";
+                "this automation would push models that contain code, which can do whatever the node's \
+                 user can";
             Status::permission_denied(format!("{what}. To declare it: {reason}"))
         })?;
     }
@@ -52,7 +54,7 @@ pub(super) fn check(
         Ok(())
     } else {
         Err(Status::permission_denied(
-            "this silence is not only for models that you may ask about; name one of them in `only`",
+            "this silence is not only for models that you may access; name one of them in `only`",
         ))
     }
 }
@@ -91,7 +93,9 @@ pub(super) fn check_automation(models: &ModelPatterns, automation: &Resource) ->
     match spec_of::<Automation>(automation).and_then(|automation| automation.action.push) {
         Some(push) => Ok(models.check(&push.model)?),
         None if models.are_all() => Ok(()),
-        None => Err(Status::permission_denied("this automation is for no model, and your token is for some")),
+        None => Err(Status::permission_denied(
+            "this automation has no model, and your token is restricted to specific models",
+        )),
     }
 }
 

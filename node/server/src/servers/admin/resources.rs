@@ -463,7 +463,7 @@ async fn send_newest(
     let mut next = Some(LogIndex::new(u64::MAX));
     while let Some(before) = next.filter(|before| left > 0 && before.get() > request.after_index + 1) {
         if started.elapsed() >= timeout {
-            let reached = format!("{timeout:?} were enough to search back to log index {before}");
+            let reached = format!("the search timed out after {timeout:?} at log index {before}");
             return Err(Status::deadline_exceeded(reached));
         }
         let state = running.consensus.applied().state;

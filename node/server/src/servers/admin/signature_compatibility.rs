@@ -126,7 +126,7 @@ async fn require_ready_callers(
         let unproven = || format!("no request in {WINDOW_TEXT} shows that callers send the new inputs");
         if let Some(reason) = changes.obstacle(&recent).or_else(|| is_unproven.then(unproven)) {
             return Err(Status::failed_precondition(format!(
-                "version '{}' cannot answer the requests of '{}': {}; {reason}; {WAY_OUT}",
+                "version '{}' cannot serve the requests of '{}': {}; {reason}; {WAY_OUT}",
                 version.label,
                 live.label,
                 differences(&live.signature, &version.signature)
@@ -156,13 +156,17 @@ pub(super) fn with_rollout_warning(
         pair.filter(|(old, new)| first_conflict(&with_open_classes(old, classes), new).is_some());
     let other_types = with_other_types.map(|(old, new)| {
         format!(
-            "number types change: {}; inputs are converted, each version answers in its own types, and the inference log has a field for each type",
+            "number types change: {}; inputs are converted, each version responds in its own types, and \
+             the inference log has a field for each type",
             differences(old, new)
         )
     });
     // Only recent requests can show that a caller sends the matrix.
     let other_order = pair.and_then(|(old, new)| old.reordered_matrix(new)).map(|matrix| {
-        format!("the matrix '{matrix}' gets other columns or another order; a caller that sends it, and not named columns, must change or gets wrong answers")
+        format!(
+            "the matrix '{matrix}' gets other columns or another order; a caller that sends it, and not \
+         named columns, must change or gets wrong predictions"
+        )
     });
     let notice = joined(joined(joined(notice, other_types), other_order), undone_before(state, spec));
     let notice = joined(notice, cutover_warnings(running, state, spec));
@@ -246,7 +250,7 @@ fn notice(live: &Version, versions: &[&Version]) -> String {
     let breaks = |other: &&&Version| first_difference(&live.signature, &other.signature).is_some();
     let Some(other) = versions.iter().find(breaks) else { return String::new() };
     let differences = differences(&live.signature, &other.signature);
-    format!("'{}' takes or gives something else than '{}': {differences}", other.label, live.label)
+    format!("'{}' has different inputs or outputs from '{}': {differences}", other.label, live.label)
 }
 
 /// Refuses a comparison of an output that the version does not have, or of none at all. An ignored output may also be
@@ -303,7 +307,8 @@ pub(super) fn require_successor(
     };
     let differences = differences(old, new);
     Err(Status::invalid_argument(format!(
-        "version '{}' cannot answer the requests of '{}': {differences}; {advice}, or go from step to step with `starling route set --force`{}",
+        "version '{}' cannot serve the requests of '{}': {differences}; {advice}, or go from step to \
+         step with `starling route set --force`{}",
         candidate.label,
         stable.label,
         advice_on_outputs(stable, candidate)
@@ -333,7 +338,7 @@ fn require_stand_in(one: &Version, other: &Version, level: FeatureLevel) -> Resu
         return Ok(());
     }
     Err(Status::failed_precondition(format!(
-        "version '{}' cannot answer the requests of '{}': {}{}",
+        "version '{}' cannot serve the requests of '{}': {}{}",
         other.label,
         one.label,
         differences(&one.signature, &other.signature),
@@ -376,8 +381,8 @@ mod tests {
         for (shapes, expected) in [
             ([[-1, 4], [-1, -1], [-1, 4]], ""),
             ([[2, 4], [-1, 4], [2, -1]], ""),
-            ([[-1, 4], [-1, 8], [-1, 4]], "version 'b' cannot answer the requests of 'a'"),
-            ([[-1, -1], [-1, 4], [-1, 8]], "version 'c' cannot answer the requests of 'b'"),
+            ([[-1, 4], [-1, 8], [-1, 4]], "version 'b' cannot serve the requests of 'a'"),
+            ([[-1, -1], [-1, 4], [-1, 8]], "version 'c' cannot serve the requests of 'b'"),
         ] {
             let [a, b, c] = shapes;
             let versions = [version("a", a), version("b", b), version("c", c)];

@@ -30,7 +30,7 @@ where
     node.control.spawn(async move {
         let outcome = tokio::select! {
             outcome = sending => outcome,
-            () = stopping.cancelled() => Err(Status::unavailable("this node is stopping; ask another one")),
+            () = stopping.cancelled() => Err(Status::unavailable("this node is stopping; try another one")),
             () = sender.closed() => return,
         };
         if let Err(status) = outcome {

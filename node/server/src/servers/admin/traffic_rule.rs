@@ -116,8 +116,9 @@ pub(super) async fn propose(
             in_place(Arc::clone(node), caller.clone(), write, state, model, verdicts.into_keys().collect());
         // The earlier split must return even if the caller has left.
         let outcome = tokio::spawn(in_place).await;
-        return outcome
-            .map_err(|_| Status::internal("the call has failed inside; see the log of this node"))?;
+        return outcome.map_err(|_| {
+            Status::internal("the call failed with an internal error; see the log of this node")
+        })?;
     }
 }
 
@@ -196,10 +197,11 @@ async fn in_place(
         model = name,
         version = label,
         restored,
-        "a version has not loaded in the place of the live one"
+        "a version has not loaded as a replacement for the live one"
     );
     Err(Status::failed_precondition(format!(
-        "version '{label}' of model '{name}' has not loaded in the place of the live version, and {restored}: {reason}"
+        "version '{label}' of model '{name}' has not loaded as a replacement for the live version, and \
+         {restored}: {reason}"
     )))
 }
 
@@ -303,12 +305,13 @@ async fn recall(
     let applied = applied.wait_for(|applied| applied.index >= index).await;
     applied
         .map(|applied| Arc::clone(&applied.state))
-        .map_err(|_| Status::unavailable("this node is stopping; ask another one"))
+        .map_err(|_| Status::unavailable("this node is stopping; try another one"))
 }
 
 fn refusal(model: &Model, ordinal: Ordinal, reason: &str) -> Status {
     Status::failed_precondition(format!(
-        "version '{}' of model '{}' cannot answer, so the traffic stays as it is: {reason}; with `route set` and `rollout promote`, `abort` or `undo`, {OVERRIDE}",
+        "version '{}' of model '{}' cannot serve requests, so the traffic stays as it is: {reason}; with \
+         `route set` and `rollout promote`, `abort` or `undo`, {OVERRIDE}",
         label(model, ordinal),
         model.name
     ))

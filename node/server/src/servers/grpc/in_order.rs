@@ -48,7 +48,7 @@ where
             }
             Err(failed) => {
                 tracing::error!(%failed, "a request of a stream has panicked");
-                Err(Status::internal("the request has failed inside; see the log of this node"))
+                Err(Status::internal("the request failed with an internal error; see the log of this node"))
             }
         }))
     })

@@ -57,8 +57,8 @@ impl<T> Stream for Outcomes<T> {
         if lost == 0 {
             return Poll::Ready(None);
         }
-        tracing::error!(lost, "a request has panicked, and those beside it in the same call are lost");
-        let text = "one of these requests has failed inside; see the log of this node";
+        tracing::error!(lost, "a request has panicked, and the other requests in the same call are lost");
+        let text = "one of these requests failed with an internal error; see the log of this node";
         Poll::Ready(Some(Err(Status::internal(text))))
     }
 }

@@ -10,26 +10,30 @@ use starling_serving::FailureCounts;
 type Series = (&'static str, &'static str, fn(&ModelStatistics) -> u64);
 
 const SERIES: [Series; 8] = [
-    ("request_success", "Requests that were answered.", |counts| {
+    ("request_success", "Successful inference requests.", |counts| {
         duration_of(counts, |parts| parts.success.as_ref()).count
     }),
-    ("count", "Rows of batches that were answered.", |counts| counts.inference_count),
-    ("exec_count", "Runs of the session.", |counts| counts.execution_count),
-    ("request_duration_us", "Time of answered requests in microseconds, in all.", |counts| {
+    ("count", "Rows in successful inference requests.", |counts| counts.inference_count),
+    ("exec_count", "Model executions.", |counts| counts.execution_count),
+    ("request_duration_us", "Total duration of successful requests, in microseconds.", |counts| {
         micros(counts, |parts| parts.success.as_ref())
     }),
-    ("queue_duration_us", "Of that, waiting in the queue.", |counts| {
+    ("queue_duration_us", "Total time that requests waited in the queue, in microseconds.", |counts| {
         micros(counts, |parts| parts.queue.as_ref())
     }),
-    ("compute_input_duration_us", "Of that, checking, decoding and concatenating.", |counts| {
-        micros(counts, |parts| parts.compute_input.as_ref())
-    }),
-    ("compute_infer_duration_us", "Of that, running.", |counts| {
+    (
+        "compute_input_duration_us",
+        "Total time spent checking, decoding and concatenating inputs, in microseconds.",
+        |counts| micros(counts, |parts| parts.compute_input.as_ref()),
+    ),
+    ("compute_infer_duration_us", "Total time spent running the model, in microseconds.", |counts| {
         micros(counts, |parts| parts.compute_infer.as_ref())
     }),
-    ("compute_output_duration_us", "Of that, splitting and encoding.", |counts| {
-        micros(counts, |parts| parts.compute_output.as_ref())
-    }),
+    (
+        "compute_output_duration_us",
+        "Total time spent splitting and encoding outputs, in microseconds.",
+        |counts| micros(counts, |parts| parts.compute_output.as_ref()),
+    ),
 ];
 
 /// Appends the counters in Prometheus' text format.
@@ -47,7 +51,7 @@ pub(super) fn write(counted: &[(ModelStatistics, FailureCounts)], text: &mut Str
             );
         }
     }
-    head("request_failure", "Requests that were not answered, by why.", text);
+    head("request_failure", "Failed inference requests, by reason.", text);
     for (counts, failures) in counted {
         let model = &counts.name;
         let version = &counts.version;

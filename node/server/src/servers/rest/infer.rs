@@ -244,7 +244,7 @@ fn json_bytes(headers: &HeaderMap) -> Result<Option<usize>, RestError> {
     match value.to_str().ok().and_then(|value| value.trim().parse().ok()) {
         Some(length) => Ok(Some(length)),
         None => Err(RestError::bad_request(format!(
-            "header Inference-Header-Content-Length is {value:?}, must be a whole number"
+            "header Inference-Header-Content-Length is {value:?}, must be an integer"
         ))),
     }
 }

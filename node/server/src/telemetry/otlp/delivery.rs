@@ -123,11 +123,11 @@ impl OtlpSender {
     fn note_arrival(&mut self, partial_success: Option<PartialSuccess>) {
         if std::mem::take(&mut self.is_away) {
             self.complained_at = None;
-            tracing::info!(signal = self.target.signal.name(), "telemetry arrives again");
+            tracing::info!(signal = self.target.signal.name(), "the telemetry export has recovered");
         }
         if let Some(PartialSuccess { items, reason }) = partial_success {
             self.dropped.inc_by(items);
-            self.complain(&format!("it took a message without {items} of its items: {reason}"));
+            self.complain(&format!("the collector rejected {items} items of a message: {reason}"));
         }
     }
 
@@ -140,7 +140,7 @@ impl OtlpSender {
             signal = self.target.signal.name(),
             to = self.target.server(),
             reason,
-            "not all telemetry arrives"
+            "some telemetry could not be exported"
         );
     }
 }

@@ -109,7 +109,7 @@ pub(super) fn explain(error: &ErrorKind, target: &ExportTarget) -> ExportFailure
                 ExportFailure::permanent(wrong_path(target))
             }
             status => ExportFailure {
-                reason: format!("it answers {status}: {}", shortened(&rejection.body)),
+                reason: format!("the collector returned {status}: {}", shortened(&rejection.body)),
                 is_transient: matches!(status.as_u16(), 429 | 502 | 503 | 504),
                 pause: rejection.retry_after,
             },
@@ -155,7 +155,7 @@ fn check_call(metadata: &HeaderMap, body: &[u8]) -> Result<Option<PartialSuccess
     };
     let text = metadata.get("grpc-message").map(|text| percent_decode(text.as_bytes()).decode_utf8_lossy());
     Err(ExportFailure {
-        reason: format!("it answers {code:?}: {}", text.unwrap_or_default()),
+        reason: format!("the collector returned {code:?}: {}", text.unwrap_or_default()),
         is_transient,
         pause,
     })
@@ -179,7 +179,7 @@ fn wrong_path(target: &ExportTarget) -> String {
         "OTEL_EXPORTER_OTLP_ENDPOINT" => format!("gets {usual} appended, and must not end with it itself"),
         _ => format!("is taken as it is, and has to end with a path such as {usual}"),
     };
-    format!("it answers 404, so it knows no {path}: {variable} {advice}")
+    format!("the collector returned 404, so it knows no {path}: {variable} {advice}")
 }
 
 /// The answers for all three signals have the same fields.
@@ -241,12 +241,12 @@ mod tests {
             (
                 "OTEL_EXPORTER_OTLP_ENDPOINT",
                 "http://collector:4318/v1/traces",
-                "it answers 404, so it knows no /v1/traces/v1/traces: OTEL_EXPORTER_OTLP_ENDPOINT gets /v1/traces appended, and must not end with it itself",
+                "the collector returned 404, so it knows no /v1/traces/v1/traces: OTEL_EXPORTER_OTLP_ENDPOINT gets /v1/traces appended, and must not end with it itself",
             ),
             (
                 "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT",
                 "http://collector:4318",
-                "it answers 404, so it knows no /: OTEL_EXPORTER_OTLP_TRACES_ENDPOINT is taken as it is, and has to end with a path such as /v1/traces",
+                "the collector returned 404, so it knows no /: OTEL_EXPORTER_OTLP_TRACES_ENDPOINT is taken as it is, and has to end with a path such as /v1/traces",
             ),
         ] {
             let failure = explain(&refused, &target(variable, address));
@@ -285,7 +285,7 @@ mod tests {
         assert_eq!(call("0", None), Ok(None));
         assert_eq!(
             call("14", None),
-            Err(ExportFailure::retryable("it answers Unavailable: too full".to_owned()))
+            Err(ExportFailure::retryable("the collector returned Unavailable: too full".to_owned()))
         );
         assert!(!call("8", None).unwrap_err().is_transient);
         // Written by Python's googleapis-common-protos: a `RetryInfo` of 7.5 seconds.

@@ -473,7 +473,7 @@ mod tests {
                 "OTEL_TRACES_EXPORTER names the exporter console, which is not supported; use otlp",
                 "OTEL_METRICS_EXPORTER names the exporter zipkin, which is not supported; use otlp",
                 "OTEL_PROPAGATORS names xray, which is not supported; use tracecontext, b3, b3multi or jaeger",
-                "OTEL_BLRP_MAX_QUEUE_SIZE is left out, since it is not a number from 1 to 1048576",
+                "OTEL_BLRP_MAX_QUEUE_SIZE is ignored, because it is not a number from 1 to 1048576",
             ]
         );
     }
@@ -529,11 +529,11 @@ mod tests {
         assert_eq!(
             invalid,
             [
-                "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT is left out, since it is not an address that begins with http:// or https://",
-                "OTEL_EXPORTER_OTLP_HEADERS is left out, since it is not a list of name=value with names of headers",
-                "OTEL_EXPORTER_OTLP_TIMEOUT is left out, since it is not a number of milliseconds above 0",
-                "OTEL_TRACES_SAMPLER is left out, since it is not always_on, always_off or traceidratio, with or without parentbased_ before it",
-                "OTEL_METRIC_EXPORT_INTERVAL is left out, since it is not a number of milliseconds above 0",
+                "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT is ignored, because it is not an address that begins with http:// or https://",
+                "OTEL_EXPORTER_OTLP_HEADERS is ignored, because it is not a list of name=value with names of headers",
+                "OTEL_EXPORTER_OTLP_TIMEOUT is ignored, because it is not a number of milliseconds above 0",
+                "OTEL_TRACES_SAMPLER is ignored, because it is not always_on, always_off or traceidratio, with or without parentbased_ before it",
+                "OTEL_METRIC_EXPORT_INTERVAL is ignored, because it is not a number of milliseconds above 0",
             ]
         );
     }

@@ -77,7 +77,7 @@ impl OtelVariables {
     ) -> Option<T> {
         let parsed = parse(self.text(name)?);
         if parsed.is_none() {
-            self.warn(format!("{name} is left out, since it is not {expected}"));
+            self.warn(format!("{name} is ignored, because it is not {expected}"));
         }
         parsed
     }

@@ -116,7 +116,8 @@ fn check_callers(
 ) -> Result<(), Status> {
     if conflict_at(NEW_CLASSES_SINCE, live, new).is_some() {
         return Err(Status::invalid_argument(format!(
-            "the model cannot answer the requests of '{}': {}; save it with the same inputs and outputs, or release it under another name{}",
+            "the model cannot serve the requests of '{}': {}; save it with the same inputs and outputs, \
+             or release it under another name{}",
             live.label,
             differences(&live.signature, &new.signature),
             advice_on_outputs(live, new)

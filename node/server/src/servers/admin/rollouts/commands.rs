@@ -93,7 +93,8 @@ fn no_stable_version(state: &State, name: &RolloutName, model: &ModelName) -> St
         return propose_status(&Rejection::RouteOwned { model, rollout }.into());
     }
     Status::invalid_argument(format!(
-        "rollout '{name}': spec.from: no version has the whole route of model '{model}', so it must be named; `starling get routes` lists the weights"
+        "rollout '{name}': spec.from: no version has all traffic of model '{model}', so it must be \
+         named; `starling get routes` lists the weights"
     ))
 }
 

@@ -78,7 +78,7 @@ pub(super) async fn report(running: &RunningNode, name: &str, timeout: Duration)
         PeerRolloutsClient::new(channel).report_rollout(request).await.map(Response::into_inner)
     });
     asked.await.map_err(|status| {
-        format!("the leader did not say how it stands within {timeout:?}: {}", status.message())
+        format!("the leader did not report the rollout's status within {timeout:?}: {}", status.message())
     })
 }
 
@@ -115,7 +115,7 @@ async fn until<T, F: Future<Output = Result<T, Status>>>(
         let refused = match tokio::time::timeout(remaining.min(CALL_LIMIT), ask()).await {
             Ok(Ok(answer)) => return Ok(answer),
             Ok(Err(status)) => status,
-            Err(_) => Status::unavailable("no answer in time"),
+            Err(_) => Status::unavailable("no response in time"),
         };
         let passing = matches!(refused.code(), Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded);
         if !passing || Instant::now() + ASK_AGAIN >= deadline {
@@ -127,7 +127,7 @@ async fn until<T, F: Future<Output = Result<T, Status>>>(
 
 fn own_report(running: &RunningNode, name: &str) -> Result<Rollout, Status> {
     if !running.consensus.status().is_leader {
-        return Err(Status::unavailable("this node does not lead; ask the leader"));
+        return Err(Status::unavailable("this node is not the leader; send the request to the leader"));
     }
     let report = running.rollouts.report(name).ok_or_else(|| unknown(name))?;
     Ok(to_wire::report(&running.consensus.applied().state, &report))

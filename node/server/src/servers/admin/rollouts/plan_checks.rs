@@ -68,7 +68,8 @@ pub(super) fn check(state: &State, name: &RolloutName, spec: &RolloutSpec<Versio
     match gate_that_is_never_asked(spec) {
         None => Ok(()),
         Some(index) => {
-            let reason = "copies give way to requests, so their latencies say little, and strategy shadow has no others; leave it out, or use blueGreen with `validate`";
+            let reason = "mirrored requests have a lower priority, so their latencies are not representative, and \
+             strategy shadow has no others; leave it out, or use blueGreen with `validate`";
             Err(at(&format!("spec.gates[{index}]"), &Status::invalid_argument(reason)))
         }
     }

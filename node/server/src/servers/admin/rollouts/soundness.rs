@@ -8,7 +8,7 @@ use starling_domain::rollouts::spec::{GateTest, Guardrail, Micro, Reward, Reward
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum UnsoundPlan {
     /// The reward is outside the allowed range, so it would never be accepted.
-    #[error("{field}: counts for {value}, which is no reward here: {allowed}")]
+    #[error("{field}: counts for {value}, which is not a valid reward here: {allowed}")]
     LabelBeyondReward {
         /// Path of the label.
         field: String,
@@ -18,7 +18,8 @@ pub(super) enum UnsoundPlan {
     },
     /// The arm would get the rewards for answers of the stable version when it fails.
     #[error(
-        "spec.retryOnStable: an arm that fails is answered for by the stable version, and gets the reward of that answer; add a gate for its own failures, such as `gates: [{{ errorRate: {{ max: 1% }} }}]`"
+        "spec.retryOnStable: if an arm fails, the stable version serves the request, and the arm gets \
+         that reward; add a gate for its own failures, such as `gates: [{{ errorRate: {{ max: 1% }} }}]`"
     )]
     RewardsOfOthers,
 }
@@ -52,7 +53,7 @@ fn check_labels(path: &str, reward: &Reward) -> Result<(), UnsoundPlan> {
         }
         RewardKind::Bounded { floor, ceiling } => (
             &move |value| (floor..=ceiling).contains(&value),
-            format!("they go from {} to {}", in_units(floor), in_units(ceiling)),
+            format!("rewards range from {} to {}", in_units(floor), in_units(ceiling)),
         ),
         RewardKind::Unbounded => return Ok(()),
     };
@@ -102,15 +103,19 @@ mod tests {
             (
                 RewardKind::Conversion,
                 3_000_000,
-                Some("counts for 3, which is no reward here: a conversion is 0 or 1"),
+                Some("counts for 3, which is not a valid reward here: a conversion is 0 or 1"),
             ),
             (
                 RewardKind::Conversion,
                 500_000,
-                Some("counts for 0.5, which is no reward here: a conversion is 0 or 1"),
+                Some("counts for 0.5, which is not a valid reward here: a conversion is 0 or 1"),
             ),
             (bounded, 10_000_000, None),
-            (bounded, 20_000_000, Some("counts for 20, which is no reward here: they go from 0 to 10")),
+            (
+                bounded,
+                20_000_000,
+                Some("counts for 20, which is not a valid reward here: rewards range from 0 to 10"),
+            ),
             (RewardKind::Unbounded, 20_000_000, None),
         ];
         for (kind, value, refused) in rows {

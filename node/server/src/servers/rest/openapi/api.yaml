@@ -576,7 +576,7 @@ components:
         version: { type: [string, "null"], description: The version of the model. }
         output: { type: [string, "null"], description: The job's `to` with its placeholders filled. }
         error: { type: [string, "null"], description: Why the run has failed or was cancelled. }
-        replacedBy: { type: string, description: The id of the run that has taken the place of this one. }
+        replacedBy: { type: string, description: The id of the run that has replaced this one. }
         began: { type: [string, "null"], format: date-time }
         ended: { type: [string, "null"], format: date-time }
         warning: { type: string }

@@ -81,7 +81,10 @@ fn read(
     body: &[u8],
 ) -> Result<(ModelInferRequest, EmbeddingsForm), RestError> {
     let mut fields: EmbeddingsRequest<'_> = serde_json::from_slice(body).map_err(|error| {
-        RestError::bad_request(format!("the body asks for no embeddings: {}", without_value(&error)))
+        RestError::bad_request(format!(
+            "the body is not a valid embeddings request: {}",
+            without_value(&error)
+        ))
     })?;
     refuse_unsupported([
         ("prompt", fields.prompt.is_some(), "put it before each text, or send prompt_name"),

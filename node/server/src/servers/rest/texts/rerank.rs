@@ -82,7 +82,7 @@ fn read(
     body: &[u8],
 ) -> Result<(ModelInferRequest, RankingForm), RestError> {
     let fields: RerankRequest<'_> = serde_json::from_slice(body).map_err(|error| {
-        RestError::bad_request(format!("the body ranks no documents: {}", without_value(&error)))
+        RestError::bad_request(format!("the body is not a valid rerank request: {}", without_value(&error)))
     })?;
     let request = request(&fields, &metadata(node, models, &fields.model)?, request_limit(node))?;
     let wants_documents = fields.return_documents == Some(true);

@@ -11,7 +11,8 @@ use serde::de::{Deserializer, Error, MapAccess, SeqAccess, Visitor};
 /// More texts than any model answers in one request.
 const TEXTS_MAX: usize = 65_536;
 /// Clients of OpenAI may send numbers of its own tokens, which stand for other words in other models.
-const EXPECTED: &str = "a text; numbers of tokens are other words to each model, so send texts: LangChain does with `check_embedding_ctx_length=False`";
+const EXPECTED: &str = "a text; token ids differ between models, so send texts: LangChain does with \
+ `check_embedding_ctx_length=False`";
 
 #[derive(Debug)]
 pub(super) struct Texts<'a>(Vec<Text<'a>>);
