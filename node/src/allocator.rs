@@ -9,8 +9,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// `mi_option_purge_delay` of mimalloc's `mimalloc.h`, which the binding leaves out.
 const PURGE_DELAY: c_int = 15;
-/// The default of one second lets a burst of large requests take three times the memory that they need. For
-/// tables, whose batches take the memory of those before them, it is right.
+/// The default of one second lets a burst of large requests take three times the memory that they need. The
+/// default suits table processing, where each batch reuses the memory of the previous one.
 const PURGE_DELAY_MILLIS: c_long = 10;
 
 unsafe extern "C" {

@@ -1,4 +1,4 @@
-//! How a node starts and stops.
+//! Startup and shutdown of a node.
 
 mod ready_file;
 pub mod serve;

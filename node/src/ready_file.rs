@@ -1,4 +1,5 @@
-//! `--ready-file` tells the program that started this node where the node listens, and when it can answer.
+//! `--ready-file` tells the program that started this node where the node listens, and when it can serve
+//! requests.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -9,7 +10,7 @@ use starling_raft::atomic_file;
 /// The file's content.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct ReadyFile {
-    /// Whether the node can answer predictions.
+    /// Whether the node can serve predictions.
     pub(crate) ready: bool,
     /// Null until the node has joined a cluster.
     pub(crate) node_id: Option<u64>,

@@ -1,4 +1,4 @@
-//! The parts of TLS that nodes and their clients share: the cluster's secret, and the authority that derives from it.
+//! TLS code shared by nodes and clients: the cluster secret, and the certificate authority derived from it.
 
 use std::fs::OpenOptions;
 use std::io::Write;

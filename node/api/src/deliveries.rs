@@ -1,4 +1,4 @@
-//! Lists the contacts that were told of an alert, and those that were not. Pure.
+//! Lists the contacts that were notified of an alert, and those that were not. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,8 +27,8 @@ impl Deliveries {
         Self(answers)
     }
 
-    /// Returns the contacts that one change of an alert has told, and those that it has not told, each with the
-    /// reason. `declared` are the names of all contacts.
+    /// Returns the contacts that one change of an alert has notified, and those that it has not notified,
+    /// each with the reason. `declared` are the names of all contacts.
     pub fn recipients(
         &self,
         change: &ResourceChange,
@@ -55,7 +55,8 @@ impl Deliveries {
     }
 }
 
-/// Returns the `words` of an event as tables and pages show them. JSON keeps the stored names of delivery results.
+/// Returns an event's description (`words`) as tables and pages show them. JSON keeps the stored names of
+/// delivery results.
 pub fn event_text(words: &str) -> String {
     ["told", "partlyTold", "notTold"].into_iter().fold(words.to_owned(), |text, state| {
         text.replace(&format!("{LAST_MESSAGE}: {state}"), &format!("{LAST_MESSAGE}: {}", state_text(state)))

@@ -4,7 +4,7 @@
 use starling_domain::Version;
 use starling_proto::admin::Version as VersionWire;
 
-/// A version, as far as the warning needs it.
+/// The facts about a version that the warning needs.
 pub struct SplitVersion<'a> {
     label: &'a str,
     digest: String,

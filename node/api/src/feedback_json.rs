@@ -1,4 +1,4 @@
-//! Reads one piece of feedback as JSON. REST uses it, and `starling feedback import` for each item of a file.
+//! Reads one feedback item as JSON. REST uses it, and `starling feedback import` for each item of a file.
 
 use serde::Deserialize;
 use serde_json::Value;
@@ -70,7 +70,8 @@ pub fn item_of_text(text: &str) -> Result<FeedbackItem, RequestError> {
     ItemDefaults::default().item_of_text(text)
 }
 
-/// Addresses an item. Only feedback for a whole decision, or a click on one of its items, can be a reward.
+/// Sets the target of an item. Only feedback for a whole prediction, or a click on one of its items, can be a
+/// reward.
 pub fn addressed(item: FeedbackItem, target: LabelTarget, is_label_only: bool) -> FeedbackItem {
     let target = LabelTarget { label_only: is_label_only && !target.item.is_empty(), ..target };
     if is_label_only

@@ -34,7 +34,7 @@ impl RunView {
         named("run ").filter_map(seen).collect()
     }
 
-    /// Returns the runs that people are shown: the last ones that have ended, and all that have not.
+    /// Returns the runs to display: the last ones that have ended, and all that have not.
     pub fn recent(job: &Resource) -> Vec<Self> {
         let mut runs = Self::all(job);
         let mut ended = runs.iter().filter(|seen| seen.run.state.is_over()).count();
@@ -104,7 +104,7 @@ impl RunView {
         self.sum(|part| part.node_seconds, self.run.node_seconds)
     }
 
-    /// Time since the run began, or that it took.
+    /// Time since the run started, or its total duration once it has ended.
     pub fn seconds(&self, now: Timestamp) -> Option<f64> {
         let started: Timestamp = self.run.began.parse().ok()?;
         let ended = self.run.ended.parse().unwrap_or(now);

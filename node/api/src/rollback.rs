@@ -1,4 +1,4 @@
-//! The words for the target of a rollback, which the command line and the web UI share.
+//! Describes the target of a rollback, for the command line and the web UI.
 
 use starling_proto::admin::Rollback;
 
@@ -7,7 +7,7 @@ pub const LOADABLE: &str = "loadable";
 pub const IN_PLACE: &str = "in place";
 pub const LOST: &str = "lost";
 
-/// Says which version a rollback returns to, and whether it would work.
+/// Describes which version a rollback returns to, and whether it would work.
 pub fn summary(Rollback { version, availability, reason, alerts, .. }: &Rollback) -> String {
     let state = match availability.as_str() {
         LOADABLE => "loadable: it is loaded before the traffic moves".to_owned(),

@@ -1,4 +1,4 @@
-//! Short texts about rollouts, for people.
+//! Short human-readable descriptions of rollouts.
 
 use starling_control::duration;
 use starling_control::percent::percent;
@@ -113,7 +113,7 @@ pub fn gate(gate: &RolloutGate) -> String {
     demand(gate) + &over
 }
 
-/// The version that a plan tries; `None` for an experiment.
+/// The version that a plan rolls out; `None` for an experiment.
 pub fn candidate_of(spec: &starling_proto::admin::RolloutSpec) -> Option<&str> {
     match spec.strategy.as_ref()? {
         Strategy::BlueGreen(plan) => Some(&plan.to),

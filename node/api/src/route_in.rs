@@ -95,7 +95,7 @@ fn test(path: &str, wire: Option<&TestWire>) -> Result<Test, Status> {
     }
 }
 
-/// Reads the rule by which answers count as equal. By default, each row must have the same class.
+/// Reads the rule by which responses count as equal. By default, each row must have the same class.
 pub(crate) fn comparison(path: &str, wire: Option<&AnswerComparison>) -> Result<Comparison, Status> {
     let Some(wire) = wire else {
         return Ok(Comparison { outputs: Vec::new(), others: Agreement::TopOne });
@@ -134,7 +134,7 @@ fn agreement(path: &str, wire: Option<&AgreementWire>) -> Result<Agreement, Stat
     }
 }
 
-/// Reads a portion, which must not exceed the whole.
+/// Reads a portion, which must not exceed 100%.
 fn portion(path: &str, ppm: u32) -> Result<PartsPerMillion, Status> {
     PartsPerMillion::new(ppm)
         .map_err(|_| wrong(path, format!("is {}% and must be from 0% to 100%", f64::from(ppm) / 10_000.0)))

@@ -1,4 +1,4 @@
-//! Converts routes to messages.
+//! Converts routes to protobuf messages.
 
 use starling_domain::routes::fence::{Fence, WhenCutOff};
 use starling_domain::routes::rules::{Attribute, Condition, Rule, Test};
@@ -69,7 +69,7 @@ pub fn conditions(conditions: &[Condition]) -> Vec<RequestCondition> {
     conditions.iter().map(wire).collect()
 }
 
-/// Converts the rule by which a shadow's answer counts as equal.
+/// Converts the rule by which a shadow's response counts as equal.
 pub fn comparison(comparison: &Comparison) -> AnswerComparison {
     let outputs = comparison
         .outputs

@@ -37,7 +37,7 @@ pub struct CheckedTensor {
     pub trial_shape: Option<Vec<i64>>,
     /// The classes of an output in that prediction, as a JSON list. A signature does not have them.
     pub classes: Option<String>,
-    /// Whether the output is a list too, beside a field for each class.
+    /// Whether the output is a list too, in addition to a field for each class.
     pub keeps_list: bool,
 }
 

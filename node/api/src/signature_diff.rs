@@ -5,9 +5,9 @@ use starling_domain::models::{NameFinder, TensorSpec};
 use starling_domain::rollouts::{NUMBER_TYPES_SINCE, difference_at, newly_required};
 use starling_tensors::names::are_one;
 
-/// Most differences that are described in full.
+/// Maximum number of differences that are described in full.
 const SPELT_OUT_MAX: usize = 4;
-/// Most characters of a name that are shown.
+/// Maximum number of characters of a name that are shown.
 const NAME_CHARACTERS_MAX: usize = 60;
 
 /// Describes the differences if callers of `stable` would notice `candidate`. A rollout is then refused, and

@@ -1,4 +1,4 @@
-//! The words of the admin API for how a version lost its traffic.
+//! The admin API's names for the ways in which a version lost its traffic.
 
 use starling_domain::models::TrafficLoss;
 
@@ -10,7 +10,7 @@ pub fn word(loss: TrafficLoss) -> &'static str {
     }
 }
 
-/// Says that `version` was rolled back before, itself or as `earlier`, whose standing is `word`.
+/// Reports that `version` was rolled back before, itself or as `earlier`, whose standing is `word`.
 pub fn objection(version: &str, earlier: &str, word: &str) -> String {
     let by = if word == self::word(TrafficLoss::Refused) { "a rollout" } else { "a person" };
     if version == earlier {

@@ -18,8 +18,8 @@ pub fn same_version<'a>(
     })
 }
 
-/// Says which versions get the traffic instead of a ready one, and which command changes that. `None` if the
-/// ready version gets all of it, or if the route has no weights.
+/// Describes which versions get the traffic instead of a ready one, and which command changes that. `None` if
+/// the ready version gets all of it, or if the route has no weights.
 pub fn traffic_hint(model: &Model, label: &str) -> Option<String> {
     let name = &model.name;
     let route = model.route.as_ref()?;

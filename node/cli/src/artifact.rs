@@ -1,4 +1,4 @@
-//! Artefacts for `model push` and `apply`: a file as it is, or one tar of a model with all that belongs to it.
+//! Artifacts for `model push` and `apply`: a file as it is, or one tar of a model with all its files.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -19,7 +19,7 @@ use tempfile::{NamedTempFile, TempDir};
 
 use super::{CliError, nested_model, packed_files, text_input};
 
-/// A file that only models for texts have.
+/// A file that only text models have.
 const MODEL_CONFIG: &str = "config.json";
 
 /// A model on this machine, hashed before it is sent.
@@ -29,11 +29,11 @@ pub struct LocalArtifact {
     /// In lower-case hexadecimal digits.
     pub sha256: String,
     pub size_bytes: u64,
-    /// Tells of a file that its owner may take for the model.
+    /// A note about an unused file that the user may mistake for the model.
     pub unused: Option<&'static str>,
-    /// Says which file in a subfolder was taken for the model.
+    /// A note on which file in a subfolder was chosen as the model.
     pub choice: Option<String>,
-    /// Where it came from, if that is to be kept with the version.
+    /// The source of the model, if it should be stored with the version.
     pub origin: Option<Origin>,
     /// Whether the options name its columns, which a node of an earlier release would ignore.
     pub names_columns: bool,
@@ -50,7 +50,7 @@ enum Source {
     File(PathBuf),
     /// Packed again each time it is read. The bytes are the same each time.
     Bundle(Contents),
-    /// It was not fetched, because the cluster has it.
+    /// The artifact was not fetched, because the cluster has it.
     InCluster,
 }
 
@@ -82,7 +82,7 @@ impl LocalArtifact {
     }
 
     /// Reads a model like [`Self::read`]. `sample` is a file with a request, for a Python model that does not
-    /// say itself what its requests look like.
+    /// define its own inputs.
     pub fn with_sample(path: &Path, golden: &[PathBuf], sample: Option<&Path>) -> Result<Self, CliError> {
         Self::read_as(path, golden, sample, Declared::Nothing)
     }
@@ -96,7 +96,7 @@ impl LocalArtifact {
             .with_sample_predictions(predictions.as_deref())
     }
 
-    /// The files of a version that the service with this name answers.
+    /// The files of a version that the service with this name serves.
     pub fn from_remote(name: &str, spec: &VersionSpec, folder: &Path) -> Result<Self, CliError> {
         let unwritten = |error: io::Error| CliError::Local(format!("cannot write a temporary file: {error}"));
         let own = TempDir::new().map_err(unwritten)?;
@@ -243,7 +243,7 @@ impl LocalArtifact {
         })
     }
 
-    /// Stands for the artifact with this digest, and cannot be sent.
+    /// A placeholder for the artifact with this digest, which cannot be sent.
     pub fn in_cluster(sha256: String) -> Self {
         let source = Source::InCluster;
         Self {
@@ -262,7 +262,7 @@ impl LocalArtifact {
         }
     }
 
-    /// Number of golden samples; `None` for a tar, which is sent without being looked into.
+    /// Number of golden samples; `None` for a tar, which is sent without being inspected.
     #[cfg(feature = "tables")]
     pub fn golden_samples(&self) -> Option<usize> {
         match &self.source {
@@ -313,7 +313,7 @@ impl Source {
     }
 }
 
-/// Only a text model's folder can be a step that is no file.
+/// Only a text model's folder can be a step that is not a file.
 fn has_text_step(contents: &Contents, options: &ModelOptions) -> bool {
     let own = contents
         .file(bundle::OPTIONS_FILE)
@@ -361,7 +361,7 @@ fn source_of(
                 ModelKind::new(path).map_err(invalid)?,
                 ModelKind::Python | ModelKind::Remote | ModelKind::Chain { needs_python: true }
             );
-        // The code of an MLflow model is called like that too.
+        // An MLflow model may have a `model.py` too.
         let has_own = !has_steps && path.join("model.py").is_file() && !path.join("MLmodel").is_file();
         if !takes_one || has_own {
             let reason = "defines its own inputs; leave the sample out";
@@ -389,7 +389,8 @@ fn sample_name(sample: &Path) -> Result<&'static str, CliError> {
 const OF_A_HUB: &str =
     "; a push takes a local file or folder: `--from hf:OWNER/NAME/FILE` gets one from Hugging Face";
 
-/// Says how to push what is not on this machine. Empty if the path looks like a mistyped one.
+/// Returns a hint on how to push a model that is not on this machine. Empty if the path looks like a mistyped
+/// one.
 fn where_it_may_be(path: &Path) -> String {
     let text = path.to_string_lossy();
     match sources::ModelSource::parse(&text) {

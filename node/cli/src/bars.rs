@@ -1,4 +1,4 @@
-//! Small plots of text.
+//! Text sparklines.
 
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 

@@ -10,7 +10,7 @@ use starling_rows::{RowsError, objects};
 
 const CLOUD_PREFIXES: [&str; 3] = ["AWS_", "GOOGLE_", "AZURE_"];
 const SECRET_WORDS: [&str; 4] = ["SECRET", "TOKEN", "KEY", "PASSWORD"];
-/// A shorter value is no credential, and replacing it would garble the message.
+/// A shorter value is not a credential, and replacing it would garble the message.
 const SECRET_BYTES_MIN: usize = 8;
 
 #[derive(Default)]

@@ -10,7 +10,8 @@ use starling_control::suggestions::did_you_mean;
 use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::admin::{Model, RequestSchemaRequest};
 
-/// The names in a model's request schema, which include its pass-through fields. Empty if the node cannot tell.
+/// The names in a model's request schema, which include its pass-through fields. Empty if the node cannot
+/// provide them.
 pub async fn request_fields(client: &mut AdminClient<Channel>, model: &str) -> Vec<String> {
     let request = RequestSchemaRequest { model: model.to_owned(), version: String::new() };
     let fields = client.request_schema(request).await.map(|schema| schema.into_inner().fields);

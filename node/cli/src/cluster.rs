@@ -1,4 +1,4 @@
-//! `starling cluster`: shows the state of the cluster, and checks that all nodes hold the same.
+//! `starling cluster`: shows the state of the cluster, and checks that all nodes hold the same state.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -68,7 +68,7 @@ async fn backup(server: &str, path: &Path, allow_missing: bool) -> Result<(), Cl
     let invalid = |error: std::io::Error| CliError::Local(format!("{}: {error}", path.display()));
     output::require_replaceable(path)?;
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-    // The file is written beside its target and then renamed, so that the target is complete or untouched.
+    // The file is written next to its target and then renamed, so that the target is complete or untouched.
     let mut file =
         tempfile::NamedTempFile::new_in(folder.unwrap_or_else(|| Path::new("."))).map_err(invalid)?;
     let mut parts = admin(server).await?.backup(BackupRequest {}).await?.into_inner();
@@ -181,7 +181,7 @@ async fn verify(server: &str, deep: bool, format: OutputFormat) -> Result<(), Cl
     Ok(())
 }
 
-/// Returns a line for each version whose file is damaged on a node, and for each node that could not check
+/// Returns a line for each version whose file is corrupt on a node, and for each node that could not check
 /// all of its files.
 fn file_faults(nodes: &[NodeDigest]) -> Vec<String> {
     let of_node = |node: &NodeDigest| {

@@ -1,4 +1,4 @@
-//! `starling compare`: sends recorded requests to two versions, and compares their answers.
+//! `starling compare`: replays logged requests on two versions, and compares their predictions.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::run::open_model::{self, ClusterModelOptions};
 use crate::run::runtime_options;
 use crate::{CliError, output, query};
 
-/// Longest time for an answer from the inference log.
+/// Timeout for a query of the inference log.
 const RECORD_TIMEOUT: Duration = Duration::from_mins(10);
 
 #[derive(Debug, Args)]
@@ -93,9 +93,9 @@ async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Refuses inputs that were recorded as hashes, because a model would answer something else to a hash, and
-/// parameters of the `versions` that were hashed or dropped. Returns the names that `capture` drops; `None` if the model
-/// has no `capture`.
+/// Refuses inputs that were logged as hashes, because a model would predict differently for a hash, and
+/// parameters of the `versions` that were hashed or dropped. Returns the names that `capture` drops; `None`
+/// if the model has no `capture`.
 pub(super) async fn dropped_names(
     server: &str,
     model: &str,
@@ -149,8 +149,8 @@ fn show(found: &Differences, model: &str, one: &str, other: &str) -> Result<(), 
     Ok(())
 }
 
-/// Returns the answer of the cluster's record in a temporary file, which is deleted on drop. It has NaN where
-/// that was sent.
+/// Queries the inference log into a temporary file, which is deleted on drop. NaN values of the requests are
+/// preserved.
 pub(super) async fn recorded(server: &str, sql: String) -> Result<NamedTempFile, CliError> {
     let invalid = |error: std::io::Error| {
         CliError::Local(format!("cannot create a temporary file for the logged rows: {error}"))

@@ -103,7 +103,7 @@ async fn compile(args: &CompileArgs) -> Result<(), CliError> {
     output::print_done(&format!("wrote {written}: {engine}"))
 }
 
-/// The file is complete or untouched.
+/// Writes the file atomically.
 fn write(path: &Path, contents: &[u8]) -> std::io::Result<()> {
     let folder =
         path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));

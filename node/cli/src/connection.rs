@@ -13,7 +13,7 @@ use starling_proto::admin::{ListRequest, Node};
 use super::CliError;
 use super::output::{self, OutputFormat};
 
-/// In each line of PEM.
+/// Bytes encoded in each line of PEM.
 const PEM_BYTES: usize = 48;
 
 #[derive(Debug, Args)]
@@ -60,8 +60,8 @@ pub async fn run(server: &str, args: &ConnectionArgs) -> Result<(), CliError> {
     })
 }
 
-/// `dialled` has the spellings of the gRPC address that has answered. Under TLS, a certificate shows whose a port is, so
-/// the host that the user has named is tried too.
+/// `dialled` has the spellings of the gRPC address that responded. Over TLS, a certificate proves who owns a
+/// port, so the host that the user has named is tried too.
 fn rest_addresses(mut nodes: Vec<Node>, dialled: &[String], tls_host: Option<&str>) -> Vec<String> {
     nodes.sort_by_key(|node| (!dialled.contains(&node.grpc_address), !node.alive || node.draining));
     let announced = nodes.iter().map(|node| node.rest_address.clone());

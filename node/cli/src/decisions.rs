@@ -29,7 +29,7 @@ const COLUMNS: &[&str] = &[
 /// Indexes of the columns that fit a terminal.
 const NARROW: [usize; 5] = [0, 1, 2, 8, 9];
 
-/// Prints the decisions, newest first. Names nodes that do not answer on stderr.
+/// Prints the decisions, newest first. Names nodes that do not respond on stderr.
 pub async fn run(
     server: &str,
     format: OutputFormat,

@@ -1,4 +1,4 @@
-//! Reads arguments as the enumerations of documents and requests, which are spelled there in the same way.
+//! Parses arguments into the enums of documents and requests, with the same spelling.
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde::de::DeserializeOwned;

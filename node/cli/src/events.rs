@@ -10,7 +10,7 @@ use starling_proto::admin::{EventRecord, EventsRequest};
 use super::CliError;
 use super::output::{self, OutputFormat};
 
-/// Most characters of an event that a table shows.
+/// Maximum number of characters of an event that a table shows.
 const TABLE_CHARACTERS_MAX: usize = 2_000;
 
 #[derive(Debug, Args)]

@@ -1,5 +1,5 @@
-//! `starling explain --factors` and `starling factors`: which inputs moved an answer, and which matter most to a
-//! version.
+//! `starling explain --factors` and `starling factors`: the SHAP values of a prediction, and the feature
+//! importance of a version.
 
 use std::collections::BTreeMap;
 
@@ -64,7 +64,7 @@ fn means(answer: &ModelFactorsResponse) -> Vec<Vec<String>> {
     rows.into_iter().map(row).collect()
 }
 
-/// Prints which inputs moved the answer of a past decision.
+/// Prints the SHAP values of a logged prediction.
 pub async fn of_decision(server: &str, decision: String, format: OutputFormat) -> Result<(), CliError> {
     let request = DecisionFactorsRequest { decision, top: 0 };
     let answer = admin(server).await?.decision_factors(request).await?.into_inner();

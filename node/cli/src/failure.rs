@@ -12,7 +12,7 @@ const ENDED_BY_SIGINT: u8 = 130;
 /// An error, worded for the user of the command.
 #[derive(Debug, thiserror::Error)]
 pub enum CliError {
-    /// The command worked, and the answer is no.
+    /// The command ran, but its result is negative, such as a failed check.
     #[error("{0}")]
     No(String),
     /// Wrong usage, or a local file that cannot be read.
@@ -21,13 +21,13 @@ pub enum CliError {
     /// The node cannot be reached, or the connection to it broke.
     #[error(transparent)]
     Disconnected(ClientError),
-    /// The node answered with an error.
+    /// The node responded with an error.
     #[error("{}", .0.message())]
     Refused(Box<tonic::Status>),
-    /// A rollout returned to the versions before it.
+    /// A rollout was rolled back, aborted or undone.
     #[error("{0}")]
     WentBack(String),
-    /// A rollout needs a person's decision to continue.
+    /// A rollout needs a user's decision to continue.
     #[error("{0}")]
     NeedsAPerson(String),
     #[error("{0}")]
@@ -54,7 +54,7 @@ impl CliError {
             Self::Interrupted(_) => ENDED_BY_SIGINT,
             Self::Refused(status) => match status.code() {
                 Code::ResourceExhausted if is_final(status) => 5,
-                // `DataLoss`: bytes were damaged on their way.
+                // `DataLoss`: bytes were corrupted in transit.
                 Code::Unavailable | Code::ResourceExhausted | Code::DataLoss => 3,
                 Code::NotFound => 4,
                 // `Cancelled`: tonic ends a call with it when its time is over.

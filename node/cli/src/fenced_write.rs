@@ -1,4 +1,4 @@
-//! Writes to a route that has a fence. The cluster answers once the write is in force on all nodes. Until
+//! Writes to a route that has a fence. The cluster responds once the write is in force on all nodes. Until
 //! then, the command shows which nodes it waits for.
 
 use std::future::Future;

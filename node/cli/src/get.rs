@@ -320,7 +320,7 @@ fn weight_of(route: &Route, version: &str) -> String {
     weighted.map_or_else(|| "0%".to_owned(), |weighted| percent(weighted.weight_ppm))
 }
 
-/// A version that has not answered any request has no latency.
+/// A version that has not responded any request has no latency.
 fn latency(us: f64) -> String {
     if us > 0.0 { micros(us) } else { "-".to_owned() }
 }
@@ -378,7 +378,7 @@ fn print_beside_weights(routes: &[Route]) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Says for each shadow how often its response was the same as the live one.
+/// Describes for each shadow how often its response was the same as the live one.
 fn agreement_lines(route: &Route) -> Vec<String> {
     let line = |version: &str| {
         let of_version = route.shadow_traffic.iter().filter(|traffic| traffic.version == version);

@@ -1,5 +1,5 @@
-//! `starling model golden`: sends a request and prints it with the answer, as a sample against which later
-//! versions are checked.
+//! `starling model golden`: sends a request and prints it with the response, as a golden sample against which
+//! later versions are checked.
 
 use std::path::PathBuf;
 

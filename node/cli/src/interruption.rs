@@ -1,4 +1,5 @@
-//! Handles signals that end a command while it writes. The work is dropped, and its unfinished files with it.
+//! Handles termination signals while a command writes. The work is dropped, which deletes its unfinished
+//! files.
 
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -7,8 +8,8 @@ use super::CliError;
 /// Bit of SIGHUP in the signal masks of `/proc`.
 const HANGUP: u64 = 1;
 
-/// Runs the work until it is done, or until Ctrl-C, a request to end or the end of the terminal. `left` tells
-/// the user what exists after an interruption.
+/// Runs the work until it is done, or until Ctrl-C, SIGTERM or SIGHUP. `left` tells the user what exists
+/// after an interruption.
 pub async fn unless_interrupted<T>(
     left: &'static str,
     work: impl Future<Output = Result<T, CliError>>,
@@ -34,7 +35,7 @@ async fn interrupted() {
     }
 }
 
-/// Waits for the end of the terminal. Never returns if the command outlives its terminal, as with `nohup`.
+/// Waits for SIGHUP. Never returns if the command outlives its terminal, as with `nohup`.
 async fn hung_up() {
     let outlives = std::fs::read_to_string("/proc/self/status").is_ok_and(|status| ignores_hangup(&status));
     // A handler would replace the setting of `nohup`, which ignores the signal.

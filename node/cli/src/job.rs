@@ -157,7 +157,7 @@ async fn look(server: &str, name: &str, id: &str, wait: bool) -> Result<RunView,
         }
         let status: serde_json::Value = serde_json::from_str(&job.status).unwrap_or_default();
         let reason = status["reason"].as_str().unwrap_or_default();
-        // The reason is shown only while the job waits. After a run, it says how the run ended.
+        // The reason is shown only while the job waits. After a run, it describes how the run ended.
         if status["state"] == "waiting" && !reason.is_empty() && reason != said {
             bar.suspend(|| output::remark(&format!("job {name} waits: {reason}")));
             said = reason.to_owned();

@@ -357,7 +357,7 @@ mod tests {
         Cli::command().debug_assert();
     }
 
-    /// If a terminal breaks an example, copying it gives another command.
+    /// If a terminal wraps an example, copying it gives another command.
     #[test]
     fn examples_fit_into_a_line_of_a_terminal() {
         let mut commands = vec![Cli::command()];

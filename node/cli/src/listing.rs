@@ -1,4 +1,4 @@
-//! Words for everything that can be listed and described, including all kinds of resources.
+//! Names of everything that can be listed and described, including all kinds of resources.
 
 use std::ffi::OsString;
 
@@ -15,7 +15,7 @@ pub enum Listing {
     Routes,
     Rollouts,
     Decisions,
-    /// Objects that people declare in documents.
+    /// Objects that users declare in documents.
     Resources(&'static KindInfo),
 }
 
@@ -28,7 +28,7 @@ const WORDS: &[(&str, &str, Listing)] = &[
     ("decisions", "decision", Listing::Decisions),
 ];
 
-/// The kind `Factors` is called like the field of a model that declares it. Its own name works too.
+/// The kind `Factors` is named like the field of a model that declares it. Its own name works too.
 const EXPLANATIONS: [&str; 2] = ["explanations", "explanation"];
 
 /// Commands that take a kind and a name.
@@ -39,7 +39,7 @@ pub fn any() -> impl TypedValueParser<Value = Listing> {
     resources_and(WORDS)
 }
 
-/// Accepts models, and the kinds that people declare in documents.
+/// Accepts models, and the kinds that users declare in documents.
 pub fn deletable() -> impl TypedValueParser<Value = Listing> {
     resources_and(&WORDS[..1])
 }

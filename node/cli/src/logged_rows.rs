@@ -16,7 +16,7 @@ use crate::compare::recorded;
 
 pub(super) struct LoggedRows {
     log: FetchedLog,
-    /// Its `model` stands in for the one that a replay runs.
+    /// Its `model` is a placeholder for the one that a replay runs.
     versions: ReplayedModel,
     _file: NamedTempFile,
 }

@@ -167,7 +167,7 @@ async fn push(server: &str, args: &PushArgs) -> Result<(), CliError> {
     unless_interrupted(left, Box::pin(push_source(server, args, &source))).await
 }
 
-/// Fetches nothing if the cluster has what the source points to.
+/// Fetches nothing if the cluster has the model that the source points to.
 async fn push_source(server: &str, args: &PushArgs, source: &ModelSource) -> Result<(), CliError> {
     let resolved = push_from::resolve(source).await?;
     let settings = args.version.checked_settings().map_err(|refused| CliError::Local(refused.to_string()))?;
@@ -256,7 +256,7 @@ async fn wait_and_say(
     print_result(server, args.output, model, Some(label), None).await
 }
 
-/// Ends a push or a release with its document, if one is asked for. A dry run has no version.
+/// Prints the result document of a push or a release, if one was requested. A dry run has no version.
 pub async fn print_result(
     server: &str,
     format: ProgressFormat,
@@ -282,7 +282,8 @@ pub async fn print_result(
 }
 
 pub fn print_ready(Version { model, label, engine, .. }: &Version) -> Result<(), CliError> {
-    // Only for a model that Python loads is the engine a surprise, and a matter of speed.
+    // The engine is reported only for a model that Python loads, where it is not obvious and affects the
+    // speed.
     let is_of_python =
         engine.starts_with("native") || engine.starts_with("Python") || engine.starts_with(CHAIN_NOTE);
     let shown = if is_of_python { format!(": {engine}") } else { String::new() };
@@ -422,7 +423,7 @@ async fn require_level(
     }
 }
 
-/// Ends early and without an error if the node has closed the stream, because the node's answer has the
+/// Ends early and without an error if the node has closed the stream, because the node's response has the
 /// reason.
 fn send_chunks(
     artifact: &LocalArtifact,

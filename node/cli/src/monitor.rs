@@ -15,7 +15,7 @@ use super::resource::resources;
 use super::without_tables::{check_reference, set_reference};
 use super::{CliError, output};
 
-/// Finds what would fail later, before anything is uploaded.
+/// Checks the preconditions before anything is uploaded.
 pub async fn check(server: &str, model: &str, table: Option<&str>) -> Result<(), CliError> {
     let Some(table) = table else { return Ok(()) };
     Box::pin(check_reference(table)).await?;

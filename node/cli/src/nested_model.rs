@@ -1,4 +1,4 @@
-//! Chooses the model of a project that has none at its top, if there is only one choice.
+//! Finds the model in a project's subfolders, if the top level has none and there is only one candidate.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use starling_engine::bundle::{NestedFile, nested_files};
 
 use super::CliError;
 
-/// Most files that a refusal lists.
+/// Maximum number of files that a refusal lists.
 const LISTED_MAX: usize = 12;
 
 /// The name of the file in the folder. `None` if `path` is a model by itself, or has none anywhere. Blocking.

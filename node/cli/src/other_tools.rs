@@ -4,7 +4,7 @@
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, Error};
 
-/// The command before the unknown word, the words that people type there, and the right command.
+/// The command before the unknown word, the words that users type there, and the right command.
 type Row = (&'static str, &'static [&'static str], &'static str);
 
 const ROWS: &[Row] = &[
@@ -118,7 +118,7 @@ pub fn with_suggestion(mut error: Error, known: &Command, typed: impl Iterator<I
         return error;
     }
     if let Some(ours) = ours(known, typed) {
-        // clap suggests words that only look alike, which would mislead.
+        // clap suggests words that only look similar, which would mislead.
         error.remove(ContextKind::SuggestedSubcommand);
         error.remove(ContextKind::SuggestedValue);
         let tip = format!("`{ours}` does that");

@@ -1,4 +1,4 @@
-//! Prints answers: as a table for people, as JSON or YAML for programs.
+//! Prints results as a table, JSON or YAML.
 
 use std::fs;
 use std::io::{ErrorKind, IsTerminal, Write};
@@ -15,9 +15,9 @@ use super::CliError;
 pub const TERMINAL_CHARACTERS: usize = 80;
 /// Number of spaces between two columns.
 const GAP: usize = 2;
-/// Stands before a reason that is printed under its row.
+/// Prefix of a reason that is printed under its row.
 const INDENT: &str = "  ";
-/// A cell that is cut shorter than this could not be understood.
+/// Minimum length of a truncated cell. A shorter one could not be understood.
 const SHORTENED_CHARACTERS_MIN: usize = 12;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
@@ -33,7 +33,7 @@ pub enum OutputFormat {
     Yaml,
 }
 
-/// Set while a command works towards one document.
+/// Set while stdout is reserved for a command's final document.
 static IS_STDOUT_RESERVED: AtomicBool = AtomicBool::new(false);
 
 /// The output of a command that reports its progress.
@@ -53,7 +53,7 @@ impl ProgressFormat {
     }
 }
 
-/// Prints rows as a table, or the whole answer as a document.
+/// Prints rows as a table, or the whole result as a document.
 pub fn print<T: Serialize>(
     format: OutputFormat,
     answer: &T,
@@ -93,8 +93,8 @@ pub fn table_lines(columns: &[&str], rows: Vec<Vec<String>>) -> Vec<String> {
     table.lines().map(|line| line.strip_prefix(' ').unwrap_or(&line).trim_end().to_owned()).collect()
 }
 
-/// Returns the lines of a table whose rows may have a reason. A reason may be long, so it stands under its
-/// row.
+/// Returns the lines of a table whose rows may have a reason. A reason may be long, so it is printed under
+/// its row.
 pub fn lines_with_reasons(columns: &[&str], rows: Vec<Vec<String>>, reasons: &[String]) -> Vec<String> {
     let mut table = table_lines(columns, rows).into_iter();
     let mut lines: Vec<String> = table.next().into_iter().collect();
@@ -107,7 +107,7 @@ pub fn lines_with_reasons(columns: &[&str], rows: Vec<Vec<String>>, reasons: &[S
     lines
 }
 
-/// Prints lines. On a terminal, long reasons are broken between words. Programs get each reason in one line.
+/// Prints lines. On a terminal, long reasons are word-wrapped. Programs get each reason in one line.
 pub fn print_broken(lines: &[String]) -> Result<(), CliError> {
     if !std::io::stdout().is_terminal() {
         return print_line(&lines.join("\n"));
@@ -139,7 +139,7 @@ fn broken(line: &str, characters_max: usize) -> String {
     text
 }
 
-/// Cuts the cells of one column, so that the table fits a terminal. `place` is the index of the column.
+/// Truncates the cells of one column, so that the table fits a terminal. `place` is the index of the column.
 pub fn shorten_column(columns: &[&str], rows: &mut [Vec<String>], place: usize) {
     let width = |column: usize| {
         let cells = rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count());
@@ -155,7 +155,7 @@ pub fn shorten_column(columns: &[&str], rows: &mut [Vec<String>], place: usize) 
     }
 }
 
-/// Prints a line of an answer to stdout. If the reader has gone (`| head`), the command ends, because nobody
+/// Prints a line of a result to stdout. If the reader has gone (`| head`), the command ends, because nobody
 /// would see the rest.
 pub fn print_line(line: &str) -> Result<(), CliError> {
     print_text(&format!("{line}\n"))

@@ -1,4 +1,4 @@
-//! Shows what a model's `quality` takes the outputs of each version to mean.
+//! Shows how a model's `quality` interprets the outputs of each version.
 
 use starling_control::quality::Quality;
 use starling_control::quality::meaning::Meaning;

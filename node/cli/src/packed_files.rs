@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use indicatif::HumanBytes;
 use starling_engine::bundle::{IGNORE_FILE, LeftOut};
 
-/// Most files that a warning names.
+/// Maximum number of files that a warning names.
 const NAMES_SHOWN_MAX: usize = 10;
-/// Most lines about the top folders, and most about what is left out.
+/// Maximum number of lines about top-level folders, and also about excluded files.
 const LINES_MAX: usize = 12;
-/// A key names its kind within this many bytes, also after a certificate or inside JSON.
+/// The header of a private key appears within this many bytes, also after a certificate or inside JSON.
 const HEAD_BYTES: u64 = 8 << 10;
 const KEY_ENDINGS: [&str; 5] = ["p12", "pfx", "jks", "keystore", "ppk"];
 const CREDENTIALS: [&str; 8] = [

@@ -10,7 +10,7 @@ pub struct ParameterArg {
     pub written: String,
 }
 
-/// A value that is no JSON is a string.
+/// A value that is not JSON is a string.
 pub fn name_and_value(text: &str) -> Result<ParameterArg, String> {
     let (name, written) = text.split_once('=').ok_or("it must be NAME=VALUE, such as threshold=0.3")?;
     let value = serde_json::from_str(written).unwrap_or_else(|_| written.into());

@@ -1,4 +1,4 @@
-//! `starling predict`: sends one request, and prints the answer as JSON or as a table.
+//! `starling predict`: sends one request, and prints the response as JSON or as a table.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -70,7 +70,7 @@ pub struct PredictArgs {
     output: OutputFormat,
 }
 
-/// Asks for the signature first, because it is needed to read the input.
+/// Fetches the signature first, because it is needed to read the input.
 pub async fn run(server: &str, args: PredictArgs) -> Result<(), CliError> {
     let file = match &args.input {
         Some(path) => RequestFile::read(path).map(Some),

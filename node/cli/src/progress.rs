@@ -1,4 +1,4 @@
-//! Shows that long work is going on.
+//! Progress indicator for long operations.
 
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
@@ -11,7 +11,8 @@ const SPINNER_EVERY: Duration = Duration::from_secs(1);
 /// CI systems end jobs that print nothing for some minutes.
 const LINE_EVERY: Duration = Duration::from_mins(1);
 
-/// Shows `state` while the work goes on: beside a spinner on a terminal, and otherwise as a line now and then.
+/// Shows `state` while the work continues: next to a spinner on a terminal, and otherwise as a line now and
+/// then.
 pub async fn with_progress<T>(work: impl Future<Output = T>, state: impl Fn() -> String) -> T {
     let started = Instant::now();
     let is_terminal = std::io::stderr().is_terminal();

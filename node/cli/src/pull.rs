@@ -42,7 +42,7 @@ async fn pull(server: &str, args: PullArgs) -> Result<(), CliError> {
     args.to.as_deref().map_or(Ok(()), output::require_replaceable)?;
     let folder = args.to.as_deref().and_then(Path::parent).filter(|folder| !folder.as_os_str().is_empty());
     let invalid = |error: std::io::Error| CliError::Local(error.to_string());
-    // The file is written beside its target and then renamed, so that the target is complete or untouched.
+    // The file is written next to its target and then renamed, so that the target is complete or untouched.
     let mut file = tempfile::Builder::new()
         .permissions(Permissions::from_mode(0o666))
         .tempfile_in(folder.unwrap_or_else(|| Path::new(".")))

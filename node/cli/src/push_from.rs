@@ -27,7 +27,7 @@ pub struct LocalCopy {
     pub path: PathBuf,
     /// `None` if the model was here already.
     pub source: Option<ResolvedSource>,
-    /// Set if `path` is a folder that stands for several arguments.
+    /// Set if `path` is a folder that represents several arguments.
     pub steps: Option<StepFiles>,
     _folders: Vec<TempDir>,
 }
@@ -93,7 +93,7 @@ pub async fn local_model_or_steps(
     }
 }
 
-/// Asks what the source points to now.
+/// Resolves the source to the model that it currently points to.
 pub async fn resolve(source: &ModelSource) -> Result<ResolvedSource, CliError> {
     let config = source_config::from_environment();
     for warning in source.warnings(&config) {
@@ -142,7 +142,7 @@ fn bytes_in(folder: &Path) -> u64 {
     std::fs::read_dir(folder).into_iter().flatten().flatten().map(bytes).sum()
 }
 
-/// Refuses code from places where anybody publishes, unless the user trusts it.
+/// Refuses code from public sources, unless the user trusts it.
 fn require_trust(source: &ModelSource, kind: Option<ModelKind>, is_trusted: bool) -> Result<(), CliError> {
     let is_public = matches!(source, ModelSource::HuggingFace(_) | ModelSource::Web(_));
     let has_no_code = kind.is_some_and(|kind| !kind.needs_python());

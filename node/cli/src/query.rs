@@ -1,4 +1,4 @@
-//! `starling query`: runs SQL over the recorded requests and answers of models.
+//! `starling query`: runs SQL over the inference log.
 
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
@@ -58,7 +58,7 @@ pub async fn run(server: &str, args: QueryArgs) -> Result<(), CliError> {
     .await
 }
 
-/// Passes the answer to `take` in pieces. Notes about what the answer may lack go to stderr.
+/// Passes the result to `take` in chunks. Notes about possibly missing rows go to stderr.
 pub(super) async fn execute(
     server: &str,
     query: QueryRequest,
@@ -98,7 +98,7 @@ pub struct ForgetArgs {
     r#where: String,
 }
 
-/// Erases rows, and prints how much has gone from each store.
+/// Erases rows, and prints how much was removed from each store.
 pub async fn forget(server: &str, args: ForgetArgs) -> Result<(), CliError> {
     let request = ForgetRequest { model: args.model.clone(), condition: args.r#where };
     let ForgetResponse { rows, stores } = admin(server).await?.forget(request).await?.into_inner();

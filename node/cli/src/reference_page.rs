@@ -15,7 +15,7 @@ covers connecting and logging in, output formats, environment variables and exit
 <!-- Rendered from node/cli/src/; `UPDATE_DOCS=1 make check P=cli` writes it. -->
 ";
 
-/// Stands for the flags of `serve` that have a page of their own.
+/// Placeholder for the flags of `serve` that have a page of their own.
 const SETTINGS: &str =
     "\nEvery [configuration key](configuration.md) is also a flag, such as `--rest-port`.\n";
 

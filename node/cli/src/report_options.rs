@@ -115,7 +115,7 @@ pub fn too_old(flag: &str) -> CliError {
     CliError::No(format!("this node is too old for {flag}; upgrade the cluster first"))
 }
 
-/// No cell becomes a formula in a spreadsheet.
+/// Cells are escaped, so that a spreadsheet does not read them as formulas.
 pub fn print_csv(columns: &[&str], rows: &[Vec<String>]) -> Result<(), CliError> {
     let failed =
         |error: &dyn std::error::Error| CliError::Local(format!("the response cannot be written: {error}"));

@@ -23,7 +23,7 @@ use starling_tensors::{DataType, python_json};
 
 use super::{CliError, text_input};
 
-/// These parameters choose the form of a REST answer, which the file cannot do.
+/// These parameters choose the form of a REST response, which the file cannot do.
 const FORM_OF_THE_ANSWER: [&str; 2] = ["binary_data_output", "binary_data"];
 
 #[derive(Deserialize)]

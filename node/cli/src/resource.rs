@@ -128,7 +128,7 @@ pub async fn all(
     }
 }
 
-/// Prints changes from now on, without end.
+/// Prints changes from now on, indefinitely.
 pub async fn watch(server: &str, kind: &KindInfo, name: Option<String>) -> Result<(), CliError> {
     let mut client = resources(server).await?;
     let kind = kind.name.to_owned();

@@ -1,4 +1,4 @@
-//! How this build reaches the sources of models. The feature `tables` ends at this crate, so that builds with and
+//! Configures access to model sources. The feature `tables` ends at this crate, so that builds with and
 //! without it share all crates below.
 
 use std::sync::Arc;

@@ -12,7 +12,7 @@ use starling_proto::admin::{Finding, OverviewRequest, OverviewResponse};
 use super::output::{self, OutputFormat};
 use super::{CliError, duration};
 
-/// Most findings that are shown for each signal. `-o wide` shows all of them in full.
+/// Maximum number of findings that are shown for each signal. `-o wide` shows all of them in full.
 const SHOWN_MAX: usize = 5;
 const CHARACTERS_MAX: usize = 240;
 
@@ -95,7 +95,7 @@ async fn ask(server: &str) -> Result<OverviewResponse, CliError> {
     Ok(admin(server).await?.overview(OverviewRequest::default()).await?.into_inner())
 }
 
-/// Present time by the leader's clock, which judges alerts and ends silences.
+/// Current time by the leader's clock, which evaluates alerts and ends silences.
 pub(super) async fn leaders_time(server: &str) -> Result<Timestamp, CliError> {
     Ok(time_of(&ask(server).await?))
 }
@@ -153,7 +153,7 @@ fn lines(answer: &OverviewResponse, is_wide: bool, now: i64) -> Vec<String> {
     lines
 }
 
-/// Says since when something is wrong, and what changed shortly before.
+/// Describes when a problem started, and what changed shortly before.
 fn beginning(finding: &Finding, now: i64) -> String {
     let seconds = |micros: u64| i64::try_from(micros / 1_000_000).unwrap_or(i64::MAX);
     let Some(since) = finding.since_unix_us.map(seconds) else { return String::new() };

@@ -27,7 +27,7 @@ struct Argument {
 }
 
 pub struct StepFiles {
-    /// It has links to the files.
+    /// A temporary folder with links to the files.
     pub folder: TempDir,
     /// The file of each step, as the user has named it.
     #[cfg_attr(
@@ -35,7 +35,7 @@ pub struct StepFiles {
         expect(dead_code, reason = "only `starling model compile` reads it")
     )]
     pub files: Vec<String>,
-    /// The arguments.
+    /// The arguments, for messages.
     pub name: String,
     _fetched: Vec<LocalCopy>,
 }
@@ -73,7 +73,8 @@ fn split_file(text: &str) -> Option<(&str, &str)> {
 }
 
 impl StepArguments {
-    /// `None` if the only argument is no entry of a file. `has_option` says whether `--steps` is given too.
+    /// `None` if the only argument is not an entry of a file. `has_option` indicates whether `--steps` is
+    /// given too.
     pub fn parse(arguments: &[PathBuf], has_option: bool) -> Result<Option<Self>, CliError> {
         match arguments {
             [] => Ok(None),

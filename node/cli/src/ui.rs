@@ -1,4 +1,4 @@
-//! `starling ui`: opens the pages of a node in a browser, signed in.
+//! `starling ui`: opens the web UI of a node in a browser, signed in.
 
 mod loopback_proxy;
 
@@ -42,7 +42,7 @@ pub async fn run(server: &str, args: &UiArgs) -> Result<(), CliError> {
     door.serve().await
 }
 
-/// HOST:PORT of the pages: the host that the user reaches, and the port that the node names.
+/// HOST:PORT of the web UI: the host that the user reaches, and the port that the node names.
 fn pages_at(server: &str, rest_address: &str) -> Option<String> {
     let dialled = host_and_port(server.strip_prefix(HTTPS).unwrap_or(server), GRPC_PORT)?;
     let (host, _) = dialled.rsplit_once(':')?;
@@ -50,7 +50,7 @@ fn pages_at(server: &str, rest_address: &str) -> Option<String> {
     Some(format!("{host}:{port}"))
 }
 
-/// Address of the pages for a browser. `None` if browsers distrust the certificate of the node.
+/// Address of the web UI for a browser. `None` if browsers distrust the certificate of the node.
 fn direct_address(server: &str, at: &str, page: &OpenPageResponse) -> Option<String> {
     let scheme = if server.starts_with(HTTPS) {
         if !page.has_own_certificate { return None } else { HTTPS }

@@ -3,10 +3,10 @@
 //! Calls for administration and feedback arrive here and run on the control runtime. Raft and gossip do not
 //! use the data plane, so a saturated data plane delays no heartbeat.
 //!
-//! It stops in three steps, so that a client sees refused connections but never a broken request. First, the
-//! acceptors take the connections that are already waiting, and close their ports. Then everything continues
-//! for a moment, while HTTP/1.1 answers say `Connection: close`. Last, each connection ends once its requests
-//! are answered.
+//! The data plane stops in three steps, so that a client sees refused connections but never a broken request.
+//! First, the acceptors take the connections that are already waiting, and close their ports. Then everything
+//! continues for a moment, while HTTP/1.1 responses have `Connection: close`. Last, each connection ends once
+//! its requests are answered.
 
 pub mod certificates;
 mod client_stream;
@@ -46,7 +46,7 @@ use crate::config::Settings;
 
 /// Number of accepted connections that may wait for one core.
 const CONNECTIONS_WAITING_MAX: usize = 256;
-/// A core counts as held up if a connection has waited for it this long.
+/// A core counts as stalled if a connection has waited for it this long.
 const HELD_UP: Duration = Duration::from_millis(10);
 /// Pause after a failed accept, usually because of too many open files.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -64,7 +64,7 @@ pub fn thread_count(settings: &Settings) -> usize {
     }
 }
 
-/// Connections on which peers forward predictions, with the service that answers them.
+/// Connections on which peers forward predictions, with the service that handles them.
 pub struct Forwarding {
     pub connections: mpsc::Receiver<PeerStream>,
     pub service: PeerInferenceService,
@@ -103,7 +103,7 @@ impl DataPlane {
         let mut acceptors = JoinSet::new();
         let desks: Arc<[CoreQueue]> = desks.into();
         if let Some(forwarding) = forwarding {
-            // Peers have a dealer of their own, so that the connections of clients are spread evenly.
+            // Peers have a distributor of their own, so that the connections of clients are spread evenly.
             let dealer = Distributor::new(Arc::clone(&desks));
             acceptors.spawn_on(take_forwarding(forwarding, dealer, close_ports.clone()), control);
         }
@@ -132,7 +132,7 @@ impl DataPlane {
         Ok(Self { cores: Vec::new(), runtimes: Vec::new(), acceptors, close_ports, end_connections })
     }
 
-    /// Resolves if a part of the data plane has ended without being told to stop.
+    /// Resolves if a part of the data plane has ended unexpectedly.
     pub async fn has_failed(&mut self) {
         while !self.cores.iter().any(JoinHandle::is_finished) {
             if tokio::time::timeout(CORES_LOOKED_AFTER_EVERY, self.acceptors.join_next()).await.is_ok() {
@@ -142,7 +142,7 @@ impl DataPlane {
     }
 
     /// Stops in the three steps that the module describes. Requests that are not answered after `grace` are
-    /// cut off.
+    /// aborted.
     pub async fn stop(mut self, grace: Duration) {
         self.close_ports.cancel();
         while self.acceptors.join_next().await.is_some() {}
@@ -177,7 +177,7 @@ enum Connection {
     Peer(PeerStream, PeerInferenceService),
 }
 
-/// Assigns connections to the cores in turn.
+/// Assigns connections to the cores round-robin.
 struct Distributor {
     desks: Arc<[CoreQueue]>,
     next: AtomicUsize,
@@ -237,7 +237,7 @@ impl CoreQueue {
     }
 }
 
-/// Chooses the next core in turn. A core that is held up is skipped if another one is free, since a model run
+/// Chooses the next core in turn. A core that is stalled is skipped if another one is free, since a model run
 /// inside a single operator cannot be interrupted.
 fn next_core(turn: usize, cores: usize, state: impl Fn(usize) -> CoreState) -> usize {
     let first = |wanted| (0..cores).map(|step| (turn + step) % cores).find(|core| state(*core) == wanted);
@@ -309,7 +309,7 @@ async fn take(
 }
 
 /// Makes the kernel close connections whose client does not respond for `client_timeout`: a lost machine
-/// sends no FIN, and a client that never reads blocks the answers.
+/// sends no FIN, and a client that never reads blocks the responses.
 fn notice_silence(stream: &tokio::net::TcpStream, client_timeout: Duration) -> io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, (client_timeout * 2 / 3).max(SECOND))?;
@@ -402,7 +402,7 @@ mod tests {
         resolve(&RawSettings { flags, ..RawSettings::default() }).unwrap()
     }
 
-    /// Starts a server that answers `/livez` by `handler`.
+    /// Starts a server that responds `/livez` by `handler`.
     fn start<T: 'static>(handler: impl Handler<T, ()>, settings: Settings) -> (DataPlane, SocketAddr) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();

@@ -1,4 +1,4 @@
-//! The ports of a node, with the configuration and the telemetry that they need.
+//! The gRPC, REST and metrics servers of a node, with the configuration and the telemetry that they need.
 
 pub mod config;
 pub mod data_plane;

@@ -9,8 +9,8 @@ use starling_control::duration;
 use starling_proto::peer::node_report::Certificate;
 use starling_server::data_plane::validity::Validity;
 
-/// A certificate is reported this long before it ends, or in the last quarter of its life if that is shorter.
-/// Certificates that live for a single day are renewed every few hours.
+/// A certificate is reported this long before it expires, or in the last quarter of its lifetime if that is
+/// shorter. Certificates that live for a single day are renewed every few hours.
 const SOON_SECONDS: u64 = 7 * 86_400;
 const HOUR_MILLIS: u64 = 3_600_000;
 const MINUTE_MILLIS: u64 = 60_000;
@@ -75,7 +75,7 @@ impl DailyWarning {
     }
 }
 
-/// Returns the problem that a person has to solve, if there is one. `now` is in seconds since 1970.
+/// Returns the problem that a user has to solve, if there is one. `now` is in seconds since 1970.
 fn problem(validity: Option<Validity>, refused: Option<&str>, now: u64) -> Option<String> {
     let in_time = validity.and_then(|Validity { begins, ends }| {
         let is_soon = ends.saturating_sub(now) < SOON_SECONDS.min(ends.saturating_sub(begins) / 4);

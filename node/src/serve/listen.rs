@@ -1,6 +1,6 @@
 //! Binds all ports before anything else starts, so that a port in use is reported at once and every port is
-//! known. The ports for clients are opened only when the node can answer. Until then a client's connection is
-//! refused, so it asks another node and no request is lost.
+//! known. The ports for clients are opened only when the node can serve requests. Until then a client's
+//! connection is refused, so it tries another node and no request is lost.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, ToSocketAddrs, UdpSocket};
@@ -77,8 +77,8 @@ impl Listeners {
     }
 }
 
-/// Whether the address belongs to another machine. Only a local address can be bound. For names the answer is
-/// no.
+/// Whether the address belongs to another machine. Only a local address can be bound. For names the response
+/// is no.
 fn is_elsewhere(address: &str) -> bool {
     let is_ours = |host: IpAddr| host.is_loopback() || UdpSocket::bind((host, 0)).is_ok();
     address.parse::<SocketAddr>().is_ok_and(|address| !is_ours(address.ip()))

@@ -36,10 +36,10 @@ const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Reason why a node does not start, with a way to correct it, in one line.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum StartupError {
-    /// Only a person can correct the cause. Another start would fail in the same way.
+    /// Only a user can correct the cause. Another start would fail in the same way.
     #[error("{0}")]
     AsItIsSet(String),
-    /// The cause may pass without help, such as a name that cannot be resolved yet while the machine boots.
+    /// The cause may be transient, such as a name that cannot be resolved yet while the machine boots.
     #[error("{0}")]
     AsThingsAre(String),
 }
@@ -54,7 +54,7 @@ impl StartupError {
     }
 }
 
-/// What the process does after its node has stopped.
+/// The process's next action after its node has stopped.
 enum Ending {
     Exit(u8),
     /// Start again with the same flags. This is for a non-voting node that was removed while it was away,
@@ -100,7 +100,7 @@ fn start(args: ServeArgs) -> Result<Ending, StartupError> {
     let listeners = Listeners::bind(&settings)?;
     let tls = NodeTls::find(&settings, listeners.host, &listeners.addresses)?;
     let was_member = non_voting_dir::prepare(&settings.data_dir, settings.non_voting)?;
-    // The locale is set before any thread starts, and lies in a folder that other users cannot read.
+    // The locale is set before any thread starts, and is in a folder that other users cannot read.
     let locale = make_data_dir(&settings.data_dir)
         .and_then(|()| text_locale::ensure(&settings.data_dir.join("locale")));
     let scratch = scratch::of_node(&settings.data_dir);

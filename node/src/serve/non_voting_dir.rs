@@ -1,7 +1,8 @@
 //! Marks the data directory of a non-voting node, and clears it after that node was removed from its cluster.
 //!
 //! The data of an ordinary member is never deleted. The mark is created only in a directory without a node,
-//! an ordinary node does not start beside it, and it names the identity whose removal was confirmed.
+//! an ordinary node does not start in a marked directory, and it names the identity whose removal was
+//! confirmed.
 
 use std::fs;
 use std::io::{self, Write};
@@ -18,8 +19,8 @@ use super::StartupError;
 
 const MARK_FILE: &str = "non-voting.json";
 const LOG_FOLDER: &str = "log";
-/// What belongs to one member, apart from its identity. Model files, Python environments, the secret and
-/// files that Starling did not write stay.
+/// The data of one member, other than its identity. Model files, Python environments, the secret and files
+/// that Starling did not write stay.
 const MEMBER_FOLDERS: [&str; 5] = [LOG_FOLDER, "snapshots", "history", "feedback", "record"];
 const MEMBER_FILES: [&str; 7] = [
     "absent-members.json",
@@ -149,7 +150,7 @@ mod tests {
 
     use super::*;
 
-    /// Leaves what a node leaves, and a file of its user.
+    /// Creates the files that a node leaves behind, and one file of the user.
     fn run_node(data_dir: &Path) {
         IdentityStore::open(data_dir).unwrap();
         fs::create_dir_all(data_dir.join(LOG_FOLDER)).unwrap();

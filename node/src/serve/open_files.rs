@@ -5,7 +5,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use starling_server::config::Settings;
 
 const CLIENT_PORTS: u64 = 3;
-/// Room for logs, history, artifacts and peers.
+/// File descriptors reserved for logs, history, artifacts and peers.
 const OTHER_FILES: u64 = 1_024;
 
 /// Raises the limit as far as the system allows. Logs a warning if that is too low for `max_connections`.

@@ -1,4 +1,4 @@
-//! Runs a node from its open ports to its end.
+//! Runs a node, from the moment its ports are bound until it exits.
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -40,11 +40,11 @@ use crate::ready_file::{self, ReadyFile};
 /// Number of connections for forwarded predictions that may wait until the data plane has started. Beyond it,
 /// peers forward by gRPC calls.
 const FORWARDING_CONNECTIONS_WAITING_MAX: usize = 64;
-/// Pause between two checks whether the node can answer.
+/// Pause between two checks whether the node can serve requests.
 const READINESS_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Runs until a signal arrives, then stops in order. If a part of the node fails for good, the process ends
-/// at once.
+/// Runs until a signal arrives, then stops in order. If a part of the node fails permanently, the process
+/// ends at once.
 pub(super) async fn run(
     settings: Settings,
     listeners: Listeners,
@@ -186,14 +186,14 @@ pub(super) async fn run(
     }
 }
 
-/// Why a node stops in order.
+/// The reason for a graceful shutdown.
 enum Reason {
     Told(StopSignal),
     /// Only a new process can use the GPU again.
     GpuLost(&'static str),
     /// The node is non-voting, and a member is too old for that.
     Unsupported(String),
-    /// The node is non-voting, and was removed while it was down or cut off.
+    /// The node is non-voting, and was removed while it was down or partitioned.
     Removed,
     /// The node has stopped serving for a removal that has failed.
     NotRemoved,
@@ -394,7 +394,7 @@ async fn follow_readiness(node: Arc<Node>, announcer: Announcer) {
 }
 
 /// Reports load and readiness to the other nodes. They prefer less busy nodes and skip those that cannot
-/// answer.
+/// serve requests.
 async fn tell_others(node: &Node) {
     let Ok(running) = node.running() else { return };
     let load = u32::try_from(running.inference.in_flight()).unwrap_or(u32::MAX);

@@ -1,5 +1,5 @@
-//! Loads ONNX Runtime with the libraries, operators and devices of the configuration, and finds the Python for
-//! models that are code. If something that was configured is missing, the node does not start.
+//! Loads ONNX Runtime with the libraries, operators and devices of the configuration, and finds the Python
+//! for models that contain code. If something that was configured is missing, the node does not start.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -52,7 +52,8 @@ pub(super) fn load(settings: &Settings, host: IpAddr, gpus: u32) -> Result<Loade
     Ok(LoadedRuntime { onnx: equipped, unusable_gpus })
 }
 
-/// `None` if this node runs no models that are code. Where others can reach it, that has to be asked for.
+/// `None` if this node runs no Python models. A node that other machines can reach must enable them
+/// explicitly.
 fn python_for(settings: &Settings, host: IpAddr) -> Result<Option<PythonSettings>, StartupError> {
     let interpreter = match &settings.python {
         Some(program) => {

@@ -10,7 +10,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::{StartupError, grace, non_voting};
 
-/// Metrics are still served while the rest stops. This is the time for their last answers, which are short.
+/// Metrics are still served while the rest stops. This is the time for their last responses, which are short.
 const METRICS_GRACE: Duration = Duration::from_millis(200);
 /// Time that a step of the stop gets even if earlier steps have used up the grace period.
 const STEP_TIME_MIN: Duration = Duration::from_secs(1);
@@ -19,7 +19,7 @@ const STEP_TIME_MIN: Duration = Duration::from_secs(1);
 pub(super) enum StopSignal {
     /// SIGTERM from a service manager. Other programs may still send requests.
     Terminate,
-    /// SIGINT from a person at a terminal who waits for the process to end.
+    /// SIGINT from a user at a terminal who waits for the process to end.
     Interrupt,
 }
 
@@ -64,8 +64,8 @@ fn hand_over_limit(delay: Duration, grace: Duration) -> Duration {
     delay + grace * 3 / 5
 }
 
-/// Gives up what other nodes depend on, while the node still serves: leadership, its vote and its models.
-/// Also copies its data. Takes at least `delay`.
+/// Hands over the roles that other nodes depend on, while the node still serves: leadership, its vote and its
+/// models. Also copies its data. Takes at least `delay`.
 pub(super) async fn hand_over(node: &Node, delay: Duration) {
     let limit = hand_over_limit(delay, grace(&node.settings));
     let Ok(running) = node.running() else { return };

@@ -88,7 +88,7 @@ impl NodeTls {
         security
     }
 
-    /// Follows changes of the files, without end. If a changed file cannot be used, the old one stays in use
+    /// Follows changes of the files indefinitely. If a changed file cannot be used, the old one stays in use
     /// and the file is read again until it is valid. This is necessary because a certificate and its key are
     /// two files, and because a change of permissions does not change a file's time.
     pub(super) async fn follow(mut self, security: Security) {

@@ -1,4 +1,4 @@
-//! Changes that a page offers: a button, the question that it opens, and the form that the answer sends.
+//! Actions that a page offers: a button, its confirmation dialog, and the form that the dialog submits.
 
 use axum::response::Redirect;
 use maud::{Markup, html};
@@ -11,7 +11,7 @@ use super::frame::{PageError, PageRequest};
 use super::parts::{class, command};
 use super::view::PageContext;
 
-/// Answer to the form of an action: leads back to a page, or says why nothing was done.
+/// The response to an action's form: a redirect back to a page, or the reason why nothing was done.
 pub(crate) type ActionResult = Result<Redirect, PageError>;
 
 pub(crate) struct PageAction<'a> {
@@ -22,14 +22,14 @@ pub(crate) struct PageAction<'a> {
     /// Address that the form is sent to.
     pub(crate) to: String,
     pub(crate) button: &'a str,
-    /// Look of the button: `main`, `risky`, or nothing.
+    /// CSS class of the button: `main`, `risky`, or nothing.
     pub(crate) class: &'static str,
     pub(crate) question: String,
-    /// Describes the effect, below the question.
+    /// Describes the effect, below the confirmation prompt.
     pub(crate) follows: &'a str,
     /// The command that does the same.
     pub(crate) command: String,
-    /// The epoch or revision that the person looks at, with the name of its field, such as `("epoch", 1842)`.
+    /// The epoch or revision that the user sees, with the name of its field, such as `("epoch", 1842)`.
     pub(crate) seen: Option<(&'static str, u64)>,
 }
 
@@ -41,12 +41,13 @@ pub(crate) struct ActionForm {
 }
 
 impl PageAction<'_> {
-    /// The button with its question. Others see who may, and the command.
+    /// Renders the button and its dialog. Users without permission see the required role and the command
+    /// instead.
     pub(crate) fn offer(&self, view: &PageContext) -> Markup {
         self.offer_with(&html! {}, view)
     }
 
-    /// Like [`PageAction::offer`], with fields for what else there is to say.
+    /// Like [`PageAction::offer`], with additional form fields.
     pub(crate) fn offer_with(&self, fields: &Markup, view: &PageContext) -> Markup {
         if !view.may(self.call) {
             let least = least_role(self.call).unwrap_or(Role::Admin);
@@ -54,7 +55,7 @@ impl PageAction<'_> {
                 div.soft.small { (self.button) " requires the role " (least) "." (command(&self.command)) }
             };
         }
-        // The page never changes a form that is there, so another epoch needs another id.
+        // Live updates never change an existing form, so a new epoch needs a new id.
         let id = match self.seen {
             Some((_, seen)) => format!("{}-{seen}", self.id),
             None => self.id.clone(),
@@ -81,7 +82,7 @@ impl PageAction<'_> {
 }
 
 impl PageRequest {
-    /// Leads back to a page after an action, once this node knows of the change.
+    /// Redirects back to a page after an action, once this node knows of the change.
     pub(crate) async fn done(&self, page: &[&str]) -> ActionResult {
         self.api.catch_up().await;
         Ok(Redirect::to(&self.view.link(page)))

@@ -1,5 +1,5 @@
-//! Asks the admin API in this process, in the name of the person who looks at a page. So the page and the
-//! command line always say the same.
+//! Calls the admin API in-process on behalf of the page's user, so that the web UI and the command line
+//! always agree.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -37,27 +37,27 @@ use super::model::{ModelHistoryCache, QualityPanel};
 use super::rates::RateCache;
 use super::rollout::RolloutHistoryCache;
 
-/// Time for which an answer of the leader serves everybody who looks at this node. Pages ask again after five
-/// seconds, so whoever looks alone always sees new answers.
+/// TTL of cached leader responses, which the users of this node share. Pages refresh every five seconds, so a
+/// single user always gets fresh data.
 const LEADER_ANSWER_LASTS: Duration = Duration::from_secs(4);
-/// Time for the leader to answer. `page.js` gives up after ten seconds.
+/// Timeout for the leader's response. `page.js` gives up after ten seconds.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Events that are looked at for those that people want to know of.
+/// Number of recent events that are searched for notable ones.
 const NEWEST_EVENTS: u32 = 50;
-/// The events of some models may lie far back. The search for them is short, and not repeated for a while.
+/// The events of some models may be very old. The search for them is short, and not repeated for a while.
 const SEARCH_MAX: Duration = Duration::from_millis(500);
 const SEARCH_LASTS: Duration = Duration::from_secs(30);
-/// Most sets of models whose answers are kept.
+/// Maximum number of sets of models whose responses are kept.
 const SETS_MAX: usize = 100;
 
-/// The admin API, as one person may use it. Cheap to clone.
+/// The admin API, as one user may use it. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct AdminApi {
     pub(super) service: AdminService,
     pub(super) leader: Arc<LeaderCache>,
     pub(super) auth: AuthContext,
     pub(super) role: Role,
-    /// Whether this node hears no quorum, so that no leader would answer.
+    /// Whether this node cannot reach a quorum, so that no leader would respond.
     pub(super) is_cut_off: bool,
 }
 
@@ -132,14 +132,15 @@ impl AdminApi {
         Admin::overview(&self.service, question).await.map(Response::into_inner)
     }
 
-    /// A model's route with its traffic; `None` if it has none, or the leader does not answer.
+    /// A model's route with its traffic; `None` if it has none, or the leader does not respond.
     pub(crate) async fn route_of(&self, model: &str) -> Option<starling_proto::admin::Route> {
         self.check("ListRoutes").ok().filter(|()| !self.is_cut_off)?;
         let question = self.shared(ListRequest { model: model.to_owned(), stale: false });
         Admin::list_routes(&self.service, question).await.ok()?.into_inner().routes.pop()
     }
 
-    /// Present time by the leader's clock, which judges alerts and ends silences. `None` if it is not known.
+    /// Current time by the leader's clock, which evaluates alerts and ends silences. `None` if it is not
+    /// known.
     pub(crate) async fn leaders_time(&self) -> Option<Timestamp> {
         self.overview().await.ok()?.leader_unix_us.and_then(moment)
     }
@@ -237,7 +238,8 @@ impl AdminApi {
         last.newest(LEADER_ANSWER_LASTS, asked).await
     }
 
-    /// A question whose answer is shared, so it depends on nothing but the models that the token is for.
+    /// Builds a request whose response is shared between users, so it depends only on the token's model
+    /// scope.
     fn shared<T>(&self, question: T) -> Request<T> {
         let auth =
             AuthContext { models: self.auth.models.clone(), ..AuthContext::everywhere(Principal::local()) };
@@ -282,7 +284,7 @@ pub(super) fn with_caller<T>(auth: &AuthContext, question: T) -> Request<T> {
     request
 }
 
-/// The newest answers by the models that a token is for.
+/// Cached responses by the model scope of a token.
 #[derive(Default)]
 pub(super) struct ResponseCache(parking_lot::Mutex<HashMap<ModelPatterns, Arc<LeaderCache>>>);
 
@@ -296,7 +298,7 @@ impl ResponseCache {
     }
 }
 
-/// The newest answers that serve everybody who may see the same models, most of them from the leader.
+/// Cached responses, mostly from the leader, shared by all users who may see the same models.
 #[derive(Default)]
 pub(crate) struct LeaderCache {
     overview: LastAnswer<OverviewResponse>,
@@ -324,14 +326,14 @@ impl<T> Default for LastAnswer<T> {
 }
 
 impl<T> LastAnswer<T> {
-    /// The last answer, however old it is.
+    /// The last response, however old it is.
     async fn last(&self) -> Option<Arc<T>> {
         let last = self.0.lock().await;
         last.as_ref().and_then(|(_, answer)| answer.as_ref().ok().cloned())
     }
 
-    /// Returns the last answer if it is new enough, and asks otherwise. Meanwhile others wait for the same
-    /// answer.
+    /// Returns the cached response if it is fresh, and fetches a new one otherwise. Concurrent callers wait
+    /// for the same fetch.
     async fn newest(
         &self,
         duration: Duration,

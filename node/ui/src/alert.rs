@@ -1,4 +1,4 @@
-//! `/ui/alerts/{alert}`: what an alert fires for, who was told, what it sees now, and how to silence it.
+//! `/ui/alerts/{alert}`: an alert's firing subjects, notifications, current values and silences.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use super::table::{ColumnDef, HtmlTable, SortKey};
 use super::view::PageContext;
 use super::{declared, documents, subject};
 
-/// Most subjects that are listed.
+/// Maximum number of subjects that are listed.
 const SHOWN_MAX: usize = 50;
 /// After this time the page is shown with the recorded values.
 const CURRENT_VALUES_TIMEOUT: Duration = Duration::from_secs(4);
@@ -40,7 +40,7 @@ struct Alert {
     history: Result<AlertHistory, Status>,
 }
 
-/// The alert for one subject, until it is over.
+/// The alert for one subject, until it is resolved.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default)]
 struct Episode {
@@ -50,7 +50,7 @@ struct Episode {
     /// `pending`, `firing` or `clearing`.
     state: String,
     since: String,
-    /// The values, in words.
+    /// A description of the values.
     why: String,
 }
 

@@ -1,4 +1,4 @@
-//! When an alert was pending, fired and was over, and who was told.
+//! The history of an alert: when it was pending, firing and resolved, and which contacts were notified.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,12 +20,12 @@ use super::subject;
 use super::table::{ColumnDef, HtmlTable, SortKey};
 use super::view::PageContext;
 
-/// Most changes of the alert that are read.
+/// Maximum number of changes of the alert that are read.
 const CHANGES_MAX: u32 = 50;
-/// Most changes of contacts that are searched for their answers.
+/// Maximum number of changes of contacts that are searched for delivery results.
 const ANSWERS_MAX: u32 = 1_000;
 const SEARCH_MAX: Duration = Duration::from_secs(2);
-/// After this time, all contacts have answered or were given up.
+/// After this time, all deliveries have finished or were abandoned.
 const ANSWERED_WITHIN: SignedDuration = SignedDuration::from_mins(10);
 /// The log that is searched may be a moment behind the state, so no history is remembered for longer.
 const REMEMBERED_FOR: Duration = Duration::from_secs(60);
@@ -40,14 +40,14 @@ pub(super) struct AlertChange {
     state: String,
     why: String,
     told: Vec<String>,
-    /// Names with reasons.
+    /// Contacts that were not notified, with the reasons.
     not_told: Vec<String>,
 }
 
 /// The newest changes first.
 pub(super) type AlertHistory = Arc<Vec<AlertChange>>;
 
-/// The histories that were read last, by alert, so that the log is not searched for every look.
+/// The histories that were read last, by alert, so that the log is not searched for every page view.
 #[derive(Default)]
 pub(crate) struct AlertHistoryCache(BoundedCache<String, (Instant, Resource, AlertHistory), 1_000>);
 
@@ -148,7 +148,7 @@ pub(super) async fn gather(api: &AdminApi, alert: &Resource) -> Result<AlertHist
     Ok(history)
 }
 
-/// Adds who was told. Contacts answer after the change that they were told of.
+/// Adds the notified contacts. A delivery result is logged after the change that it is about.
 async fn with_answers(
     api: &AdminApi,
     changes: &[ResourceChange],
@@ -192,13 +192,13 @@ async fn newest_details(
     let mut seen = 0;
     while let Some(change) = changes.next().await {
         match change {
-            // Older changes are not all there, as after a search that has run out of time.
+            // Some older changes are missing, as after a search that has run out of time.
             Ok(change) if change.happened == "lost" => return Ok((details, false)),
             Ok(change) => {
                 seen += 1;
                 details.extend(Some(change).filter(|change| change.happened == "detail"));
             }
-            // The newest ones will do.
+            // The newest changes are sufficient.
             Err(status) if status.code() == Code::DeadlineExceeded => return Ok((details, false)),
             Err(status) => return Err(status),
         }

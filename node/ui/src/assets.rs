@@ -1,4 +1,5 @@
-//! The style sheet, script and logo of the pages. Their names contain a hash, so browsers keep them for ever.
+//! The style sheet, script and logo of the web UI. Their names contain a hash, so browsers keep them for
+//! ever.
 
 use std::sync::LazyLock;
 

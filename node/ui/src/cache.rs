@@ -1,4 +1,4 @@
-//! A small cache for what pages have read from the cluster.
+//! A small cache for data that pages have read from the cluster.
 
 use std::borrow::Borrow;
 use std::collections::HashMap;

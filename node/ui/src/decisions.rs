@@ -26,18 +26,18 @@ use super::{layout, query};
 const ROWS_MAX: usize = 20;
 /// Files stay in the process that reads the log.
 const WITH_THUMBNAILS: &str = "* REPLACE (thumbnail(inputs) AS inputs, thumbnail(outputs) AS outputs)";
-/// A longer value is cut.
+/// A longer value is truncated.
 const CHARACTERS_MAX: usize = 4_000;
 /// A request is recorded within an hour of its arrival.
 const AROUND_US: u64 = 3_600_000_000;
 
-/// Each part says by itself why it is missing.
+/// Each part has its own error, so the others can still be shown.
 struct Decided {
     id: String,
     why: Result<Explanation, Status>,
-    /// Empty if the node has forgotten it.
+    /// Empty if the node no longer has the decision.
     records: Result<Vec<DecisionRecord>, Status>,
-    /// `None` if the person may not read the inference log, or has come from another site.
+    /// `None` if the user may not read the inference log, or has come from another site.
     recorded: Option<Result<Vec<LoggedRow>, Status>>,
     /// `None` also if the model declares no factors.
     factors: Option<Result<DecisionFactorsResponse, Status>>,
@@ -51,7 +51,7 @@ async fn gather(api: &AdminApi, id: String, wants_record: bool) -> Result<Decide
     let question = ListDecisionsRequest {
         model: model.clone(),
         decision: id.clone(),
-        // Only the node that decided remembers it.
+        // Only the node that routed the request has its record.
         node_id: decision.node.get(),
         ..ListDecisionsRequest::default()
     };
@@ -200,7 +200,7 @@ fn variable(value: Option<&Variable>) -> String {
     }
 }
 
-/// An object stands for a file; see the SQL function `thumbnail`.
+/// An object represents a file; see the SQL function `thumbnail`.
 fn logged_value(value: &Value) -> Markup {
     if let Some(files) = value.as_array().filter(|values| values.iter().any(Value::is_object)) {
         return html! { @for file in files { div { (logged_value(file)) } } };
@@ -255,9 +255,9 @@ fn recorded_row(row: &LoggedRow) -> Markup {
     }
 }
 
-/// It stays as it is, since the past does not change.
+/// The page does not refresh, because a past prediction does not change.
 pub(super) async fn page(visit: PageRequest, Path(id): Path<String>, headers: HeaderMap) -> Page {
-    // A link from another site reads nothing by itself.
+    // A link from another site must not start a query of the inference log.
     let wants_record = visit.view.may("Query") && query::is_own(&headers);
     let decided = gather(&visit.api, id, wants_record).await?;
     Ok(layout::page(&visit.view, "Prediction", false, &show(&decided, &visit.view)))

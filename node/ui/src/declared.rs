@@ -1,4 +1,4 @@
-//! The documents of resources, as people declared them.
+//! Renders the declared documents of resources.
 
 use maud::{Markup, html};
 use serde_json::Value;
@@ -6,7 +6,7 @@ use serde_json::Value;
 use super::parts::command;
 use super::view::PageContext;
 
-/// Shows a document as YAML, or as JSON if the address asks for it. `plural` is the kind in commands.
+/// Shows a document as YAML, or as JSON if the URL selects it. `plural` is the kind in commands.
 pub(super) fn section(plural: &str, name: &str, document: &str, view: &PageContext) -> Markup {
     let form = if view.parameter("as") == "json" { "json" } else { "yaml" };
     html! {
@@ -27,7 +27,7 @@ pub(super) fn section(plural: &str, name: &str, document: &str, view: &PageConte
     }
 }
 
-/// The document for people. Other documents hold no secrets, but those of tokens have their hashes.
+/// Formats the document for display. Other documents hold no secrets, but those of tokens have their hashes.
 pub(super) fn text(document: &str, is_json: bool) -> String {
     let mut document: Value = serde_json::from_str(document).unwrap_or_default();
     if let Some(hash) = document.pointer_mut("/spec/sha256") {

@@ -1,4 +1,4 @@
-//! `/ui/resources/{kind}`: everything that people declared of a kind, with the documents.
+//! `/ui/resources/{kind}`: all resources of a kind, with their documents.
 
 use axum::extract::Path;
 use maud::{Markup, html};
@@ -77,7 +77,8 @@ pub(super) fn is_part_of_model(plural: &str) -> bool {
         .contains(&plural)
 }
 
-/// Tabs for the lists of the kinds that people write themselves. They stand above a list, which may be long.
+/// Tabs for the lists of the kinds that users write themselves. They are shown above a list, which may be
+/// long.
 pub(super) fn kinds(shown: &str, view: &PageContext) -> Markup {
     html! {
         nav.choice.after aria-label="Kinds of resources" {

@@ -1,4 +1,4 @@
-//! `/ui/events`: who changed what, the newest first. The address chooses, such as
+//! `/ui/events`: who changed what, the newest first. The query string filters them, such as
 //! `?about=model/eta&who=token:ci&kind=Route`.
 
 use futures::StreamExt;
@@ -16,7 +16,7 @@ use super::{layout, subject};
 
 /// Number of events on a page. Those of one entry of the log stay together.
 const EVENTS: usize = 50;
-/// Most characters of an event's JSON that are shown.
+/// Maximum number of characters of an event's JSON that are shown.
 const CHARACTERS_MAX: usize = 2_000;
 /// Filters: parameter, title and example.
 const FILTERS: [(&str, &str, &str); 3] =
@@ -26,7 +26,7 @@ const FILTERS: [(&str, &str, &str); 3] =
 struct Events {
     /// The newest first.
     records: Vec<EventRecord>,
-    /// Why there may be more, or none at all.
+    /// The error that made the list incomplete or empty.
     problem: Option<Status>,
 }
 
@@ -121,7 +121,7 @@ fn row(record: &EventRecord, view: &PageContext) -> Markup {
 pub(super) async fn page(visit: PageRequest) -> Page {
     let PageRequest { view, api } = &visit;
     let events = gather(api, view).await;
-    // A search may read the whole history, so it does not run again by itself.
+    // A search may read the whole history, so it does not refresh automatically.
     let is_live = ["about", "who", "kind", "page"].iter().all(|name| view.parameter(name).is_empty());
     Ok(layout::page(view, "Events", is_live, &show(&events, view)))
 }

@@ -1,4 +1,4 @@
-//! Shows how far each input moved an answer, as signed bars.
+//! Shows the SHAP values of a prediction as signed bars.
 
 use maud::{Markup, html};
 use serde_json::Value;
@@ -9,7 +9,7 @@ use starling_proto::admin::{AnswerFactors, GetResourceRequest, RowFactors};
 use super::admin_client::AdminApi;
 use super::logged::LoggedRow;
 
-/// Whether the model declares how its answers are explained.
+/// Whether the model declares how its predictions are explained.
 pub(super) async fn are_declared(api: &AdminApi, model: &str) -> bool {
     let factors = GetResourceRequest { kind: Factors::NAME.to_owned(), name: model.to_owned(), stale: true };
     api.get_resource(factors).await.is_ok()
@@ -78,7 +78,8 @@ fn given(row: &LoggedRow, input: &str) -> Option<String> {
     (!matches!(value, Value::Null)).then_some(value.as_str().map_or_else(|| value.to_string(), str::to_owned))
 }
 
-/// A bar from the middle to the right, or for a negative share to the left. 1 is the whole half.
+/// A bar from the middle to the right, or for a negative share to the left. A share of 1 fills half of the
+/// width.
 fn signed_bar(share: f64) -> Markup {
     let half = share.abs().min(1.0) * 50.0;
     let from = if share < 0.0 { 50.0 - half } else { 50.0 };

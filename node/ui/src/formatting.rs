@@ -1,4 +1,4 @@
-//! Numbers and times as people read them.
+//! Formats numbers and times for display.
 
 use jiff::{SignedDuration, Timestamp};
 
@@ -63,7 +63,7 @@ pub(crate) fn duration(time: SignedDuration) -> String {
     }
 }
 
-/// The moment so many microseconds after the Unix epoch. 0 stands for none.
+/// The moment so many microseconds after the Unix epoch. 0 means none.
 pub(crate) fn moment(unix_us: u64) -> Option<Timestamp> {
     let micros = i64::try_from(unix_us).ok().filter(|micros| *micros > 0)?;
     Timestamp::from_microsecond(micros).ok()

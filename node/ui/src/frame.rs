@@ -1,5 +1,5 @@
-//! Surrounds the handler of every page with the control runtime, the person who looks, the security headers, and
-//! errors as pages.
+//! Middleware for all pages: runs the handler on the control runtime, identifies the user, adds security
+//! headers, and renders errors as pages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +29,7 @@ const POLICY: HeaderValue = HeaderValue::from_static(
 /// Without the referrer, browsers would also hide the origin of the pages' own forms.
 const REFERRER: HeaderValue = HeaderValue::from_static("same-origin");
 const NO_STORE: HeaderValue = HeaderValue::from_static("no-store");
-/// Largest form. An image fits in, as numbers in JSON that tries a model out.
+/// Maximum size of a form, enough for an image sent to "Try it" as JSON numbers.
 pub(super) const FORM_BYTES_MAX: usize = 4 << 20;
 const PROBLEM_BYTES_MAX: usize = 1 << 16;
 
@@ -50,7 +50,7 @@ impl<S: Send + Sync> FromRequestParts<S> for PageRequest {
 #[derive(Debug)]
 pub(crate) struct PageError(Status);
 
-/// The answer of a handler that shows a page.
+/// The response of a handler that shows a page.
 pub(crate) type Page = Result<Html<String>, PageError>;
 
 impl PageRequest {
@@ -159,7 +159,7 @@ async fn with_form(request: Request, timeout: Duration) -> Result<Request, (Stat
     }
 }
 
-/// Shows the text of an error on a page. `is_live` if asking again may help.
+/// Shows the text of an error on a page. `is_live` if a retry may help.
 async fn as_page(answer: Response, view: &PageContext, is_live: bool) -> Response {
     let status = answer.status();
     let kind = answer.headers().get(header::CONTENT_TYPE);
@@ -179,11 +179,12 @@ fn guarded(mut answer: Response) -> Response {
     answer
 }
 
-/// Answers somebody who may not see a page. Unknown people are led to the sign-in page, and back afterwards.
+/// Responds to a caller who may not see a page. Unauthenticated users are redirected to the sign-in page, and
+/// back afterwards.
 pub(super) fn refused<B>(request: &http::Request<B>, refusal: AuthError) -> Response {
     let view = PageContext::new(request);
-    // Behind a proxy, a node has a public name. Others could make such a name lead here, so it gives no rights
-    // of this machine, but people can sign in.
+    // Behind a proxy, a node has a public name. Anyone could point such a name here, so it grants no local
+    // privileges, but users can sign in.
     let may_be_named = refusal == AuthError::OtherSite && request.method().is_safe();
     if refusal.is_unknown() || may_be_named {
         // A form is not sent again, so its page is not known here.

@@ -1,4 +1,4 @@
-//! `/ui/jobs/{job}`: how far a job is, what could not be scored, its runs and its document.
+//! `/ui/jobs/{job}`: a job's progress, failed rows, runs and document.
 
 use axum::extract::{Form, Path};
 use jiff::SignedDuration;
@@ -123,7 +123,7 @@ impl Job {
         self.spec.as_ref().is_some_and(Spec::is_stream)
     }
 
-    /// The run that goes on.
+    /// The run in progress.
     fn going(&self) -> Option<&RunView> {
         self.runs.iter().find(|seen| !seen.run.state.is_over())
     }
@@ -187,7 +187,8 @@ impl Job {
                 "It continues where it stopped, and scores no row twice.",
             ),
         };
-        // A question belongs to one run, so that a page that is open for long does not ask about another.
+        // A confirmation dialog belongs to one run, so that a page that is open for long does not ask about
+        // another.
         let run = self.runs.last().map(|seen| seen.id.as_str()).unwrap_or_default();
         PageAction {
             id: format!("{verb}-{run}"),
@@ -267,7 +268,7 @@ fn summary(job: &Job, view: &PageContext) -> Markup {
     }
 }
 
-/// Says how many messages of a stream could not be answered, and where they lie.
+/// Describes how many messages of a stream could not be scored, and where they are stored.
 fn dead_letters(spec: &Spec, seen: &RunView) -> Markup {
     let sum = |of: fn(&StreamReport) -> u64| job_parts::streams(seen).map(of).sum::<u64>();
     let messages = sum(|stream| stream.messages);
@@ -317,9 +318,9 @@ fn runs(job: &Job, view: &PageContext) -> Markup {
     }
 }
 
-/// Says where the rows lie that could not be scored.
+/// Shows where the rows that could not be scored are stored.
 fn bad_rows(spec: &Spec) -> Markup {
-    // Beside a table they have a table of their own, and in a folder a folder.
+    // Bad rows go to a separate table if the output is a table, and to a folder if it is a folder.
     let end = if spec.to.ends_with('/') { "/" } else { "" };
     html! {
         p.more.soft.long {

@@ -13,7 +13,7 @@ use super::parts::{class, heading};
 use super::table::{ColumnDef, HtmlTable, SortKey};
 use super::view::PageContext;
 
-/// Most parts that are listed one by one.
+/// Maximum number of parts that are listed one by one.
 const SHOWN_MAX: usize = 20;
 
 /// A part with its number. The part of a stream has the id of its node.
@@ -103,7 +103,7 @@ const OF_NODES: [ColumnDef<Numbered>; 7] = [
         class: "",
         key: |_| SortKey::Nothing,
         cell: |(_, part), _| {
-            // `part.why` says why the last process ended, and nothing about one that works now.
+            // `part.why` is the reason why the last process ended. It does not apply to a running process.
             let why = match (&part.on, &part.stream) {
                 (None, _) => &part.why,
                 (Some(_), stream) => &stream.as_ref()?.why,
@@ -148,7 +148,7 @@ pub(super) fn section(job: &str, seen: &RunView, view: &PageContext) -> Markup {
     }
 }
 
-/// How far the run is, in large numbers.
+/// Shows the progress of the run as headline figures.
 fn progress(seen: &RunView, view: &PageContext) -> Markup {
     let rows = seen.rows();
     let bad = seen.bad_rows();

@@ -23,7 +23,7 @@ const PAGES: [(&str, &str); 8] = [
     ("query", "SQL"),
 ];
 
-/// A whole page. A live one stays up to date.
+/// Renders a complete page. A live page refreshes itself.
 pub(crate) fn page(view: &PageContext, title: &str, is_live: bool, content: &Markup) -> Html<String> {
     let page = html! {
         (DOCTYPE)
@@ -127,7 +127,7 @@ fn colours(view: &PageContext) -> Markup {
     }
 }
 
-/// The page of an error. `text` says more than the status.
+/// The page of an error. `text` adds detail to the status.
 pub(super) fn problem(view: &PageContext, status: StatusCode, text: &str, is_live: bool) -> Html<String> {
     let title = match status {
         StatusCode::FORBIDDEN => "You may not do that",

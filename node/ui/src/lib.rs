@@ -1,5 +1,5 @@
-//! The pages below `/ui` of the REST port. A page asks nothing but the admin API, in the name of the person
-//! who looks, so it says the same as the command line.
+//! The web UI, below `/ui` on the REST port. Pages call only the admin API, on behalf of their user, so they
+//! agree with the command line.
 //!
 //! # Add a page
 //!
@@ -19,16 +19,16 @@
 //!
 //! # Add an action
 //!
-//! `PageAction { … }.offer(view)` makes a button with its question, or says who may (see `nodes.rs`), and
-//! `offer_with` adds fields to the question (see `silences.rs`). Its form goes to a path of its own below the
-//! page, with its role in `servers/endpoints.rs`. The handler takes `Form<ActionForm>`, passes `request` on as
-//! the request id, and ends with `visit.done(&["nodes"])`. If the call expects an epoch or revision, set
-//! `seen`, and read it with a form type of your own.
+//! `PageAction { … }.offer(view)` makes a button with its confirmation dialog, or names the required role
+//! (see `nodes.rs`), and `offer_with` adds fields to the dialog (see `silences.rs`). Its form goes to a path
+//! of its own below the page, with its role in `servers/endpoints.rs`. The handler takes `Form<ActionForm>`,
+//! passes `request` on as the request id, and ends with `visit.done(&["nodes"])`. If the call expects an
+//! epoch or revision, set `seen`, and read it with a form type of your own.
 //!
 //! # Add a plot
 //!
-//! `Plot { … }.show(view)` draws lines with a limit and changes, and `sparkline` a small one for tables, whose
-//! values `rates::add` asks for.
+//! `Plot { … }.show(view)` draws lines with a limit and changes, and `sparkline` a small one for tables,
+//! whose values `rates::add` fetches.
 
 mod action;
 mod admin_client;
@@ -90,7 +90,7 @@ pub fn web_ui(node: &Arc<Node>) -> WebUi {
 
 fn router(node: &Arc<Node>) -> Router {
     let in_frame = UiState::new(node);
-    // Files are passed on in pieces, and not kept in memory as pages are.
+    // Files are passed on in chunks, and not kept in memory as pages are.
     let files: Router<Arc<Node>> = Router::new()
         .route("/ui/query/{file}", get(query::file))
         .layer(from_fn_with_state(in_frame.clone(), frame::surround));

@@ -1,4 +1,4 @@
-//! Asks the inference log for pages.
+//! Queries the inference log for the web UI.
 
 use futures::StreamExt;
 use serde_json::{Map, Value};
@@ -13,7 +13,7 @@ const ANSWER_BYTES_MAX: usize = 16 << 20;
 /// A row by the names of its columns.
 pub(super) type LoggedRow = Map<String, Value>;
 
-/// Takes a process of its own and seconds, so it is done only when a person wants it.
+/// Starts a worker process and takes seconds, so it runs only on a user's request.
 pub(super) async fn rows(api: &AdminApi, sql: String) -> Result<Vec<LoggedRow>, Status> {
     let mut parts =
         api.query(QueryRequest { sql, format: AnswerFormat::Json.into(), keep_nan: false }).await?;
@@ -31,7 +31,7 @@ pub(super) async fn rows(api: &AdminApi, sql: String) -> Result<Vec<LoggedRow>, 
         .map_err(|error| Status::internal(format!("the result cannot be read: {error}")))
 }
 
-/// A name as SQL has it.
+/// Formats a name as an SQL identifier.
 pub(super) fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }

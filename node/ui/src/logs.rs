@@ -1,5 +1,5 @@
-//! The newest lines that nodes have logged: of all at `/ui/logs`, and of one on its own page. The address says
-//! which, such as `?text=eta&level=warn&from=2026-12-22T14:10`.
+//! Recent log lines: of all nodes at `/ui/logs`, and of one node on its own page. The query string filters
+//! them, such as `?text=eta&level=warn&from=2026-12-22T14:10`.
 
 use futures::TryStreamExt;
 use jiff::Timestamp;
@@ -17,15 +17,15 @@ use super::parts::{Tone, command, heading, state};
 use super::section::or_error;
 use super::view::PageContext;
 
-/// Most lines that are shown.
+/// Maximum number of lines that are shown.
 const LINES_MAX: u32 = 100;
-/// Most lines on the page of a model.
+/// Maximum number of lines on the page of a model.
 const MODEL_LINES_MAX: usize = 5;
 /// Messages of the records about requests. They may quote data, and `forget` does not reach the log.
 const OF_REQUESTS: [&str; 2] = ["the model raised an exception", "prediction failed"];
-/// Most characters of a line that are shown.
+/// Maximum number of characters of a line that are shown.
 const CHARACTERS_MAX: usize = 2_000;
-/// Levels with their words in the form.
+/// Levels with their labels in the form.
 const LEVELS: [(&str, &str); 6] = [
     ("", "all"),
     ("error", "errors"),
@@ -69,7 +69,7 @@ impl From<Vec<LogsResponse>> for LogData {
     }
 }
 
-/// Returns the level of a line, and its text for people.
+/// Returns the level of a line, and its text for display.
 fn read(line: &str) -> (&'static str, String) {
     let (level, rest) = match level_of(line) {
         Some((level, after)) => (level.as_str(), &line[after..]),
@@ -85,7 +85,7 @@ fn read(line: &str) -> (&'static str, String) {
     }
 }
 
-/// The message, followed by what else the line says.
+/// The message, followed by the line's other fields.
 fn of_fields(mut fields: Map<String, Value>) -> String {
     let message = fields.remove("message").unwrap_or_default();
     let others = fields.into_iter().filter(|(name, _)| !["timestamp", "level"].contains(&name.as_str()));
@@ -120,7 +120,7 @@ fn moment(view: &PageContext, name: &str) -> Result<Option<Timestamp>, Status> {
     })
 }
 
-/// The lines that the address asks for: of one node, or of all.
+/// The lines that the URL selects: of one node, or of all.
 pub(super) async fn gather(
     api: &AdminApi,
     view: &PageContext,
@@ -240,7 +240,7 @@ fn version_in(fields: &str) -> Option<&str> {
     ["label=", "version=", "ordinal="].into_iter().find_map(value_of).map(|value| value.trim_matches('"'))
 }
 
-/// The form that chooses lines, and the lines. Those of all nodes say whose they are.
+/// Renders the filter form and the lines. A view of all nodes shows the node of each line.
 pub(super) fn show(log: &Result<LogData, Status>, is_of_all: bool, view: &PageContext) -> Markup {
     html! {
         (form(view))

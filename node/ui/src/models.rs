@@ -1,4 +1,4 @@
-//! `/ui/models`: all models, with who answers them and how well.
+//! `/ui/models`: all models, with their traffic splits and metrics.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ use super::view::PageContext;
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct ModelRow {
     pub(super) name: String,
-    /// Versions that answer, with their weights in millionths. Empty without a route.
+    /// Versions that get traffic, with their weights in millionths. Empty without a route.
     pub(super) weights: Vec<(String, u32)>,
     pub(super) requests: u64,
     /// Share of the requests that failed.
@@ -97,7 +97,7 @@ impl From<&Route> for ModelRow {
     }
 }
 
-/// Shows how the models do now. Without it, they are shown with what they did since their routes changed.
+/// Adds the current metrics of the models. Otherwise the rows show the totals since each route last changed.
 pub(super) fn add_signals(models: &mut [ModelRow], signals: &SignalsResponse) {
     let mut by_model: BTreeMap<&str, Vec<&SignalValue>> = BTreeMap::new();
     for signal in &signals.signals {
@@ -115,7 +115,7 @@ pub(super) fn add_signals(models: &mut [ModelRow], signals: &SignalsResponse) {
     }
 }
 
-/// Adds the small lines of the models that are shown.
+/// Adds the sparklines of the models that are shown.
 pub(super) async fn add_series(api: &AdminApi, view: &PageContext, models: &mut [ModelRow]) {
     rates::add(api, view, &TABLE, "model", models, |model, values| model.series = Some(values)).await;
 }

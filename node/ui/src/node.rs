@@ -45,7 +45,7 @@ struct Held {
     model: String,
     /// Model and label, such as `eta v5`.
     name: String,
-    /// Why it is not loaded; empty if it is on its way. `None` if it is loaded.
+    /// The reason why the version is not loaded; empty if it is loading. `None` if it is loaded.
     missing: Option<String>,
 }
 
@@ -212,7 +212,7 @@ pub(super) async fn page(visit: PageRequest, Path(node_id): Path<u64>) -> Page {
 #[derive(Debug, Deserialize)]
 pub(super) struct RemoveForm {
     request: String,
-    /// Whether the person has seen which data could be lost.
+    /// Whether the user has seen which data could be lost.
     #[serde(default)]
     anyway: bool,
 }

@@ -1,4 +1,4 @@
-//! `/ui/nodes`: the members of the cluster, and taking work away from one.
+//! `/ui/nodes`: the members of the cluster, and actions to drain them.
 
 use axum::extract::{Form, Path};
 use maud::{Markup, html};
@@ -180,7 +180,7 @@ pub(super) fn drain_or_undrain(node: &NodeRow, view: &PageContext) -> PageAction
     }
 }
 
-/// All nodes as this one knows them, with their load if the leader says it.
+/// All nodes as this one knows them, with their load if the leader reports it.
 pub(super) async fn gather(api: &AdminApi) -> Result<Vec<NodeRow>, Status> {
     let known = ListRequest { stale: true, ..ListRequest::default() };
     let (known, loaded) = tokio::join!(api.list_nodes(known), api.loaded_nodes());

@@ -1,4 +1,4 @@
-//! `/ui/`: what is wrong, what changed, what is under way, models and nodes. Where nothing is yet, the first
+//! `/ui/`: current problems, recent changes, running work, models and nodes. An empty cluster shows the first
 //! steps.
 
 use jiff::Timestamp;
@@ -19,17 +19,18 @@ use super::rollouts::RolloutRow;
 use super::view::PageContext;
 use super::{models, nodes, resources, rollouts, subject};
 
-/// Most models, nodes and events on this page. Their own pages have all of them.
+/// Maximum number of models, nodes and events on this page. Their own pages have all of them.
 const SHOWN_MAX: usize = 8;
-/// Most findings on this page. `starling status -o wide` has all of them.
+/// Maximum number of findings on this page. `starling status -o wide` has all of them.
 const FINDINGS_MAX: usize = 20;
 
 #[derive(Debug, Default)]
 struct Overview {
     findings: Vec<Finding>,
-    /// The models with a column that has drifted. Without an alert that is no finding, because a date always drifts.
+    /// The models with a column that has drifted. Without an alert that is not a finding, because a date
+    /// always drifts.
     drifted: Vec<String>,
-    /// Present time by the leader's clock, as the times of findings are.
+    /// Current time by the leader's clock, which the times of findings also use.
     leaders_time: Option<Timestamp>,
     models_count: usize,
     per_second: Option<f64>,
@@ -41,13 +42,13 @@ struct Overview {
     /// The models with the most requests.
     models: Vec<ModelRow>,
     nodes: Vec<NodeRow>,
-    /// Why it is not known what is wrong.
+    /// The reason why the findings are not available.
     problem: Option<String>,
-    /// Why other parts are missing.
+    /// The reason why other parts are missing.
     missing: Vec<String>,
 }
 
-/// Fails only if this node knows nothing. A part that nobody answers is named instead.
+/// Fails only if this node has no state. Parts that cannot be fetched are listed as missing.
 async fn gather(api: &AdminApi) -> Result<Overview, Status> {
     let (overview, events, routes, signals, nodes, rollouts, jobs) = tokio::join!(
         api.overview(),
@@ -100,12 +101,12 @@ fn or_missing<T: Default>(missing: &mut Vec<String>, what: &str, answer: Result<
     })
 }
 
-/// Whether people want to know of it. Bandits and controllers change something all the time.
+/// Whether the event is worth showing. Bandits and controllers change something all the time.
 fn is_news(event: &EventRecord) -> bool {
     !["CheckpointTaken", "RolloutPublished"].contains(&event.kind.as_str()) && !event.is_internal
 }
 
-/// The one sentence that says how the cluster is.
+/// Summarizes the health of the cluster in one sentence.
 fn verdict(overview: &Overview) -> String {
     match (overview.findings.len(), overview.models_count) {
         _ if overview.problem.is_some() => "The state of the cluster is unknown".to_owned(),
@@ -201,7 +202,7 @@ fn finding(found: &Finding, now: Timestamp, view: &PageContext) -> Markup {
             div.what {
                 h2 {
                     (subject::link(about, view))
-                    // An alert fires for something else.
+                    // The subject of an alert is another object.
                     @if kind != about_kind && !name.is_empty() {
                         " for " (subject::link(&format!("{kind} {name}"), view))
                     }

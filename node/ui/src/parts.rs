@@ -1,14 +1,14 @@
-//! Small parts of pages: a state, a command, a bar, and what stands where a list is empty.
+//! Small parts of pages: a state, a command, a bar, and the placeholder for an empty list.
 
 use maud::{Markup, html};
 
 const WHOLE_NAME_BYTES_MAX: usize = 24;
 
-/// Shape and colour beside the word of a state. Healthy states have neither, so that the others stand out.
+/// Shape and colour next to the word of a state. Healthy states have neither, so that the others stand out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tone {
     Wrong,
-    /// Somebody or something has to act first.
+    /// Waiting for a user or another component.
     Waits,
     /// Something is used up.
     Full,
@@ -34,7 +34,7 @@ pub(super) fn class(names: &str) -> Option<&str> {
     Some(names).filter(|names| !names.is_empty())
 }
 
-/// Class of a name. A long one may be broken into lines, or lists would be wider than telephones.
+/// CSS class of a name. A long name may wrap, so that lists fit on phones.
 pub(super) fn breaks(name: &str) -> Option<&'static str> {
     (name.len() > WHOLE_NAME_BYTES_MAX).then_some("long")
 }
@@ -59,12 +59,12 @@ pub(crate) fn heading(title: &str, shows: &str) -> Markup {
     html! { header { h2 { (title) } (command(shows)) } }
 }
 
-/// Stands in place of an empty list, with the command that fills it.
+/// Placeholder for an empty list, with the command that fills it.
 pub(crate) fn nothing(reason: &str, fills: &str) -> Markup {
     html! { p.soft { (reason) } (command(fills)) }
 }
 
-/// How much of a whole is used, from 0 to 1.
+/// A usage bar for a share from 0 to 1.
 pub(crate) fn bar(share: f64) -> Markup {
     let width = format!("{:.0}%", share.clamp(0.0, 1.0) * 100.0);
     html! { svg.bar aria-hidden="true" { rect x="0%" width=(width) {} } }

@@ -22,10 +22,10 @@ pub(crate) fn colour(position: usize) -> &'static str {
     COLOURS[position % COLOURS.len()]
 }
 
-/// Lines with the same times. The newest piece of time is not over, so it is left out by the caller.
+/// Lines with the same times. The newest time bucket is incomplete, so it is left out by the caller.
 pub(crate) struct Plot<'a> {
     pub(crate) title: &'a str,
-    /// Tells people who do not see the plot what it shows.
+    /// Alternative text for screen readers.
     pub(crate) sentence: &'a str,
     /// Time of the first values, and the time between two values.
     pub(crate) from: Timestamp,
@@ -35,7 +35,7 @@ pub(crate) struct Plot<'a> {
     pub(crate) unit: &'a str,
     /// Whether the axis begins at 0. That of a ratio or a difference does not.
     pub(crate) is_from_zero: bool,
-    /// A limit with its words, such as `alert above 1%`.
+    /// A limit with its label, such as `alert above 1%`.
     pub(crate) limit: Option<(f64, &'a str)>,
     /// Changes within the plotted time, such as `v5=100%`.
     pub(crate) changes: &'a [(Timestamp, &'a str)],
@@ -112,7 +112,7 @@ fn round_up(number: f64) -> f64 {
     mantissa.unwrap_or(10.0) * power
 }
 
-/// A path through the values, which begins anew after a gap.
+/// A path through the values, which begins again after a gap.
 fn path(axis: Axis, values: &[Option<f64>]) -> String {
     let mut path = String::with_capacity(values.len() * 8);
     let mut is_open = false;
@@ -185,7 +185,7 @@ impl Plot<'_> {
         let x = |at: Timestamp| x(at).clamp(0.0, 100.0);
         let high = label(axis.high);
         let middle = label((axis.low + axis.high) / 2.0);
-        // Above the highest limit there is no room for its words.
+        // Above the highest limit there is no room for its label.
         let limit_dy = |limit: f64| if axis.y(limit) < 15.0 { 14.0 } else { -5.0 };
         let mut covered =
             vec![LabelBox::at_left_edge(&high, 12.0), LabelBox::at_left_edge(&middle, HEIGHT_PX / 2.0 - 4.0)];
@@ -278,8 +278,8 @@ fn percent(share: f64) -> String {
     format!("{share:.2}%")
 }
 
-/// A small line without numbers, for tables. Unknown values are NaN and leave a gap. Whole steps from value to
-/// value keep long lists small.
+/// A sparkline, for tables. Unknown values are NaN and leave a gap. Integer steps from value to value keep
+/// long lists small.
 pub(crate) fn sparkline(values: &[f64]) -> Markup {
     let axis = Axis::new(values.iter().copied().filter(|value| value.is_finite()), true, &UNBOUNDED);
     let mut path = String::new();

@@ -12,7 +12,8 @@ const LINE_PX: f64 = 14.0;
 /// Distance of a label from the line that it belongs to.
 const GAP_PX: f64 = 5.0;
 const BASELINES_PX: [f64; 6] = [12.0, 26.0, 40.0, 54.0, 68.0, 82.0];
-/// Longer labels are cut, so that they fit into half of the narrowest plot on either side of their line.
+/// Longer labels are truncated, so that they fit into half of the narrowest plot on either side of their
+/// line.
 const CHARACTERS_MAX: usize = 17;
 
 #[derive(Debug, Clone, Copy)]
@@ -49,7 +50,8 @@ fn width(text: &str) -> f64 {
     text.chars().count() as f64 * CHARACTER_PX + GAP_PX
 }
 
-/// Gives each label, in order, the highest row that is free beside its line. A label without one is left out.
+/// Gives each label, in order, the highest row that is free next to its line. A label without one is left
+/// out.
 pub(super) fn place<'a>(
     labels: impl Iterator<Item = (f64, &'a str)>,
     mut covered: Vec<LabelBox>,

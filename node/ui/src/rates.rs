@@ -1,5 +1,5 @@
-//! Small lines in lists: requests or messages per second of the last hour. One question serves all rows of a
-//! page, and everybody who looks at the same ones.
+//! Sparklines for lists: requests or messages per second over the last hour. One query serves all rows of a
+//! page, and all users who view the same rows.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,18 +13,18 @@ use super::table::HtmlTable;
 use super::view::PageContext;
 
 const SPAN_S: u64 = 3_600;
-/// Each value stands for three minutes.
+/// Each value represents three minutes.
 const POINTS: u32 = 20;
 const REMEMBERED_FOR: Duration = Duration::from_secs(30);
 
-/// Values by thing, such as `model/eta`.
+/// Values by object, such as `model/eta`.
 type Rates = HashMap<String, Vec<f64>>;
 
 /// The lines of the last 100 pages, by the rows that they show.
 pub(super) type RateCache = BoundedCache<Vec<String>, (Instant, Arc<Rates>), 100>;
 
-/// Asks for the lines of the rows that the page shows, and puts each into its row. `kind` is the first part
-/// of a thing's name, such as `model`.
+/// Fetches the sparklines of the rows that the page shows, and puts each into its row. `kind` is the first
+/// part of an object's name, such as `model`.
 pub(super) async fn add<Row>(
     api: &AdminApi,
     view: &PageContext,
@@ -43,7 +43,7 @@ pub(super) async fn add<Row>(
     }
 }
 
-/// Returns nothing if no node answers, because a list is useful without its lines.
+/// Returns nothing if no node responds, because a list is useful without its lines.
 async fn gather(api: &AdminApi, things: Vec<String>) -> Arc<Rates> {
     if things.is_empty() {
         return Arc::default();
@@ -63,7 +63,7 @@ async fn gather(api: &AdminApi, things: Vec<String>) -> Arc<Rates> {
     rates
 }
 
-/// Things without values, such as jobs that are not streams, have no line.
+/// Objects without values, such as jobs that are not streams, have no line.
 fn by_thing(answer: SeriesResponse) -> Rates {
     let known = answer.lines.into_iter().filter(|line| line.values.iter().any(|value| value.is_finite()));
     known.map(|line| (line.about, line.values)).collect()

@@ -1,4 +1,4 @@
-//! `/ui/jobs` and `/ui/alerts`: lists of declared resources, with what their controllers say of them.
+//! `/ui/jobs` and `/ui/alerts`: lists of declared resources, with their status.
 
 use jiff::Timestamp;
 use maud::{Markup, html};
@@ -14,14 +14,14 @@ use super::table::{ColumnDef, HtmlTable, SortKey};
 use super::view::PageContext;
 use super::{documents, rates};
 
-/// A kind of resources, and how its page is called.
+/// A resource kind, and the names of its page.
 pub(super) struct KindPage {
     /// Name in documents, such as `Job`.
     name: &'static str,
     /// Path below `/ui/`, and plural in commands.
     pub(super) plural: &'static str,
     title: &'static str,
-    /// Said if there are none, with the command that makes one.
+    /// Message for an empty list, with the command that makes one.
     none: (&'static str, &'static str),
 }
 
@@ -53,7 +53,7 @@ pub(super) struct ResourceRow {
     pub(super) summary: String,
     pub(super) is_terminating: bool,
     pub(super) status: ResourceStatus,
-    /// Messages that a stream answers per second, oldest first.
+    /// Messages that a stream scores per second, oldest first.
     pub(super) series: Option<Vec<f64>>,
 }
 
@@ -128,7 +128,7 @@ impl ResourceRow {
             plural,
             summary: resource.summary,
             is_terminating: resource.going,
-            // A controller that has not looked yet says nothing.
+            // The status is empty until the controller has processed the resource.
             status: serde_json::from_str(&resource.status).unwrap_or_default(),
             series: None,
         }

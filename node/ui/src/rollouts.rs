@@ -1,4 +1,4 @@
-//! `/ui/rollouts`: all rollouts, with how far they are.
+//! `/ui/rollouts`: all rollouts, with their progress.
 
 use std::collections::HashMap;
 
@@ -29,7 +29,7 @@ pub(super) struct RolloutRow {
     pub(super) stage: u32,
     pub(super) stages: u32,
     pub(super) started: Option<Timestamp>,
-    /// True if it is running, but waits for approval or has a winner that a person must promote.
+    /// True if it is running, but waits for approval or has a winner that a user must promote.
     pub(super) needs_person: bool,
 }
 
@@ -147,7 +147,7 @@ pub(super) async fn gather(api: &AdminApi) -> Result<Vec<RolloutRow>, Status> {
     Ok(rollouts)
 }
 
-/// Marks the running rollouts that wait for a person, which only the leader knows.
+/// Marks the running rollouts that wait for a user, which only the leader knows.
 fn mark_waiting(rollouts: &mut [RolloutRow], findings: &[Finding]) {
     let waiting = findings.iter().filter(|finding| finding.signal == Signal::RolloutHeld.name());
     let waiting: HashMap<&str, &String> =

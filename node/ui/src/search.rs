@@ -1,4 +1,4 @@
-//! `/ui/go?q=…` leads to whatever is called so, or lists what has the text in its name.
+//! `/ui/go?q=…` redirects to the object with that name, or lists the objects whose names contain the text.
 
 use axum::response::{IntoResponse, Redirect, Response};
 use futures::future::join_all;
@@ -12,10 +12,10 @@ use super::frame::PageRequest;
 use super::view::PageContext;
 use super::{documents, layout, nodes, rollouts, subject};
 
-/// Most names that are listed.
+/// Maximum number of names that are listed.
 const SHOWN_MAX: usize = 50;
 
-/// Section of the pages that are about no single thing.
+/// Section of the pages that are about no single object.
 const PAGE: &str = "page";
 /// Pages besides the list of each kind of resources.
 const PAGES: [&str; 6] = ["models", "rollouts", "nodes", "events", "logs", "query"];
@@ -23,7 +23,7 @@ const PAGES: [&str; 6] = ["models", "rollouts", "nodes", "events", "logs", "quer
 /// Section and name of a page.
 type Destination = (&'static str, String);
 
-/// All places, without those whose list is missing now.
+/// All destinations, except those whose list cannot be fetched now.
 async fn gather(api: &AdminApi) -> Vec<Destination> {
     let known = ListRequest { stale: true, ..ListRequest::default() };
     let resources = join_all(KINDS.iter().map(|kind| api.all_resources(kind.name)));
@@ -52,8 +52,8 @@ fn address(place: &Destination, view: &PageContext) -> String {
     }
 }
 
-/// Places with the text in their names. A single one is where the text leads, and so is the only one that is
-/// called exactly so, or with its kind, such as `model/eta`.
+/// Returns the destinations whose names contain the text. The search redirects if there is only one, or only
+/// one exact match, with or without its kind, such as `model/eta`.
 fn found(mut places: Vec<Destination>, text: &str) -> Vec<Destination> {
     let named = text.parse().ok().and_then(|object| {
         subject::page_of(&object).or_else(|| Some((find_kind(object.kind())?.plural, object.name())))

@@ -1,4 +1,4 @@
-//! Sections of pages that are shown also if the answer to another one is missing.
+//! Page sections that render even if the call for another section has failed.
 
 use maud::{Markup, html};
 use tonic::Status;

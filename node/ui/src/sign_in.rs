@@ -21,7 +21,7 @@ const PREFERENCES_LAST: Duration = Duration::from_hours(365 * 24);
 #[derive(Deserialize)]
 pub(super) struct SignIn {
     token: String,
-    /// The page that was asked for, below `/ui/`.
+    /// The page that was requested, below `/ui/`.
     #[serde(default)]
     back: String,
 }
@@ -45,7 +45,7 @@ pub(super) async fn page(
     let back = view.parameter("back");
     let refusal = match code {
         "" => "",
-        // Otherwise a link on another site could sign somebody in as another person.
+        // Otherwise a link on another site could sign somebody in as another user.
         _ if is_link(&headers) => "A link cannot sign you in. Paste its address, or run `starling ui`.",
         _ => match node.sign_in_codes.take(code) {
             Some(sealed) => return signed_in(&sealed, &peer, back),
@@ -55,7 +55,7 @@ pub(super) async fn page(
     layout::page(view, "Sign in", false, &show(back, refusal)).into_response()
 }
 
-/// Whether a page led here. Browsers say `none` for addresses that were typed or come from a program.
+/// Whether a page led here. Browsers send `none` for addresses that were typed or come from a program.
 fn is_link(headers: &HeaderMap) -> bool {
     headers.get("sec-fetch-site").is_some_and(|site| site != "none")
 }
@@ -85,7 +85,7 @@ pub(super) async fn sign_out(Extension(peer): Extension<Peer>) -> Response {
 
 pub(super) async fn prefer(Form(Preference { back, times, colours }): Form<Preference>) -> Response {
     let chosen = times.map(|times| (TIMES, times)).or_else(|| colours.map(|colours| (COLOURS, colours)));
-    // The values come from buttons. Others have no meaning, but must not begin another attribute.
+    // The values come from buttons. Others have no meaning, but must not inject another cookie attribute.
     let Some((name, value)) = chosen.filter(|(_, value)| !value.contains([';', ',', '"', '\\'])) else {
         return StatusCode::BAD_REQUEST.into_response();
     };
@@ -93,8 +93,8 @@ pub(super) async fn prefer(Form(Preference { back, times, colours }): Form<Prefe
     ([(header::SET_COOKIE, cookie)], back_to(&back)).into_response()
 }
 
-/// Leads from a path directly below `/ui/` to another one. The text cannot lead to another site, since after
-/// `./` it is a path.
+/// Redirects from a path directly below `/ui/` to another one. The text cannot lead to another site, since
+/// after `./` it is a path.
 fn back_to(back: &str) -> Redirect {
     Redirect::to(&format!("./{back}"))
 }
@@ -105,7 +105,7 @@ fn show(back: &str, refusal: &str) -> Markup {
             h1 { "Sign in to Starling" }
             @if !refusal.is_empty() { p.wrong role="alert" { (refusal) } }
             input type="hidden" name="back" value=(back);
-            // Browsers keep a password by the name that stands beside it.
+            // Browsers store a password under the user name in the same form.
             input autocomplete="username" value="token" hidden;
             label {
                 "Token"

@@ -1,4 +1,4 @@
-//! Silences of an alert: which hold now, and how people on call add and end them.
+//! Lists the active silences of an alert, with actions to add and end them.
 
 use axum::extract::{Form, Path};
 use jiff::{Timestamp, Unit};
@@ -15,7 +15,7 @@ use super::admin_client::AdminApi;
 use super::frame::PageRequest;
 use super::view::PageContext;
 
-/// Times for which an alert can be silenced, as in commands and in words.
+/// Durations of a silence, each as a command argument and as a label.
 const LASTING: [(&str, &str); 5] =
     [("1h", "an hour"), ("4h", "4 hours"), ("12h", "12 hours"), ("1d", "a day"), ("7d", "a week")];
 
@@ -52,7 +52,7 @@ impl ActiveSilence {
     }
 }
 
-/// `now` by the clock of this node counts if the leader's time is not known.
+/// This node's time `now` is used if the leader's time is not known.
 pub(super) async fn gather(
     api: &AdminApi,
     alert: &str,

@@ -1,4 +1,4 @@
-//! The span of time that plots show, as the address names it.
+//! The time range of plots, from the query string.
 
 use maud::{Markup, html};
 
@@ -20,7 +20,7 @@ static SPANS: [TimeRange; 4] = [
 ];
 
 impl TimeRange {
-    /// The span that the address names, or an hour.
+    /// The span that the URL selects, or an hour.
     pub(super) fn new(view: &PageContext) -> &'static Self {
         let asked = view.parameter("span");
         SPANS.iter().find(|span| span.name == asked).unwrap_or(&SPANS[1])

@@ -1,4 +1,4 @@
-//! Plots of a stream: how many messages it answers, and how many wait.
+//! Plots of a stream: how many messages it scores, and how many wait.
 
 use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};

@@ -1,4 +1,4 @@
-//! Links the things that findings, alerts and events name, such as `version eta v5` or `model/eta`, to their
+//! Links the objects that findings, alerts and events name, such as `version eta v5` or `model/eta`, to their
 //! pages.
 
 use std::collections::BTreeSet;
@@ -10,12 +10,12 @@ use starling_proto::admin::Finding;
 use super::documents;
 use super::view::PageContext;
 
-/// The name of a thing, with a link to the page about it if there is one.
+/// The name of an object, with a link to the page about it if there is one.
 pub(super) fn link(thing: &str, view: &PageContext) -> Markup {
     leading_to(thing, thing, view)
 }
 
-/// A text that leads to the page about a thing if there is one.
+/// A text that leads to the page about an object if there is one.
 pub(super) fn leading_to(thing: &str, text: &str, view: &PageContext) -> Markup {
     html! {
         @match address(thing, view) {
@@ -25,13 +25,13 @@ pub(super) fn leading_to(thing: &str, text: &str, view: &PageContext) -> Markup 
     }
 }
 
-/// Why something is wrong. An alert for a single thing begins with its state, time and name, which pages show
-/// beside the reason.
+/// The reason of a finding. An alert for a single object begins with its state, time and name, which pages
+/// show next to the reason.
 pub(super) fn reason(finding: &Finding) -> &str {
     if finding.reason.is_empty() { &finding.why } else { &finding.reason }
 }
 
-/// All things that a finding is about, such as `version eta v5`.
+/// All objects that a finding is about, such as `version eta v5`.
 pub(super) fn subjects(finding: &Finding) -> Vec<String> {
     if finding.subjects.is_empty() {
         vec![format!("{} {}", finding.kind, finding.name)]
@@ -61,7 +61,7 @@ pub(super) fn warning(findings: &[Finding], model: &str, offered: &[&str]) -> Op
     Some(Vec::from_iter(findings.iter().filter_map(line)).join(" ")).filter(|text| !text.is_empty())
 }
 
-/// Address of the page about a thing.
+/// Address of the page about an object.
 pub(super) fn address(thing: &str, view: &PageContext) -> Option<String> {
     let object: ObjectRef = thing.parse().ok()?;
     let plural = match object.kind() {

@@ -1,4 +1,4 @@
-//! Tables. The address of a list says which rows it shows: `?filter=eta&sort=-Failed&page=2`.
+//! Tables that are filtered, sorted and paged by the query string: `?filter=eta&sort=-Failed&page=2`.
 
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -9,7 +9,7 @@ use super::formatting::count;
 use super::parts;
 use super::view::PageContext;
 
-/// Most rows of one page.
+/// Maximum number of rows of one page.
 const ROWS: usize = 50;
 
 pub(crate) struct HtmlTable<'a, Row> {
@@ -17,13 +17,13 @@ pub(crate) struct HtmlTable<'a, Row> {
     pub(crate) kind: &'static str,
     /// The first column names the row.
     pub(crate) columns: &'a [ColumnDef<Row>],
-    /// The text that identifies a row, and that the filter looks at.
+    /// The text that identifies a row, and that the filter matches.
     pub(crate) name: fn(&Row) -> &str,
 }
 
 pub(crate) struct ColumnDef<Row> {
     pub(crate) title: &'static str,
-    /// `num` for numbers; `wide` if telephones leave the column out.
+    /// `num` for numbers; `wide` if phones leave the column out.
     pub(crate) class: &'static str,
     pub(crate) key: fn(&Row) -> SortKey,
     /// Content of a cell. A column without any content is left out.
@@ -32,7 +32,7 @@ pub(crate) struct ColumnDef<Row> {
 
 #[derive(Debug, PartialEq, PartialOrd)]
 pub(crate) enum SortKey {
-    /// The column orders nothing.
+    /// The column is not sortable.
     Nothing,
     Text(String),
     /// Unknown numbers come first.
@@ -40,7 +40,7 @@ pub(crate) enum SortKey {
 }
 
 impl<Row> HtmlTable<'_, Row> {
-    /// Shows the rows that the address asks for, with links to others.
+    /// Shows the rows that the URL selects, with links to others.
     pub(crate) fn list(&self, rows: &[Row], view: &PageContext) -> Markup {
         let filter = view.parameter("filter");
         let found = self.ordered(rows, filter, view.parameter("sort"));
@@ -69,7 +69,7 @@ impl<Row> HtmlTable<'_, Row> {
         }
     }
 
-    /// The rows that the address asks for.
+    /// The rows that the URL selects.
     pub(crate) fn shown<'r>(&self, rows: &'r [Row], view: &PageContext) -> Vec<&'r Row> {
         let found = self.ordered(rows, view.parameter("filter"), view.parameter("sort"));
         let (_, _, shown) = window(found.len(), view.parameter("page"));
@@ -131,7 +131,8 @@ impl<Row> HtmlTable<'_, Row> {
     }
 }
 
-/// Head of a column. If the column orders the list, it is a link that does so, and turns the order around.
+/// Renders a column header. If the column is sortable, the header is a link that sorts by it, or reverses the
+/// order.
 fn head(title: &str, class: &str, orders: bool, view: &PageContext) -> Markup {
     let class = parts::class(class);
     if title.is_empty() {
@@ -142,7 +143,7 @@ fn head(title: &str, class: &str, orders: bool, view: &PageContext) -> Markup {
     let (sorted, arrow, next) = match view.parameter("sort") {
         sort if orders && sort == rising => (Some("ascending"), " ↑", &falling),
         sort if orders && sort == falling => (Some("descending"), " ↓", &rising),
-        // Of numbers, the largest are wanted first.
+        // Numbers are sorted in descending order first.
         _ if class.is_some_and(|class| class.contains("num")) => (None, "", &falling),
         _ => (None, "", &rising),
     };
@@ -157,7 +158,7 @@ fn turned(view: &PageContext, page: usize) -> String {
     view.with("page", &page.to_string())
 }
 
-/// The page that the address asks for, the number of pages, and the rows on this one.
+/// The page that the URL selects, the number of pages, and the rows on this one.
 fn window(rows: usize, page: &str) -> (usize, usize, Range<usize>) {
     let last = rows.div_ceil(ROWS).max(1);
     let page = page.parse::<usize>().unwrap_or(1).clamp(1, last);

@@ -1,4 +1,4 @@
-//! How a page is looked at: by whom, from which address, in which time zone and colours.
+//! The context of a page view: user, URL, time zone and color scheme.
 
 use std::fmt::Write;
 
@@ -12,23 +12,23 @@ use starling_control::tokens::Role;
 use starling_server::servers::session::{self, cookie};
 use starling_server::servers::{AuthContext, Peer, least_role};
 
-/// Cookie with the time zone that a person chose.
+/// Cookie with the time zone that a user chose.
 pub(super) const TIMES: &str = "starling-times";
-/// Cookie with the colours that a person chose.
+/// Cookie with the colours that a user chose.
 pub(super) const COLOURS: &str = "starling-colours";
 
 #[derive(Debug, Clone)]
 pub(crate) struct PageContext {
-    /// Name of the person; empty before they have signed in.
+    /// Name of the user; empty before they have signed in.
     pub(crate) who: String,
     pub(crate) role: Role,
-    /// Whether a cookie says who it is, so that they can sign out.
+    /// Whether a cookie identifies the user, so that they can sign out.
     pub(crate) has_session: bool,
     /// Scheme, host and port at which the browser reaches this node.
     pub(crate) origin: String,
-    /// Path below `/ui/`, as it stands in the address.
+    /// Path below `/ui/`, as it appears in the address.
     path: String,
-    /// This page with its parameters, below `/ui/`, for what leads back to it.
+    /// This page with its parameters, below `/ui/`, for links that lead back to it.
     pub(super) here: String,
     query: Vec<(String, String)>,
     /// Zone in which times are shown.
@@ -36,9 +36,9 @@ pub(crate) struct PageContext {
     /// `light` or `dark`; `None` for the colours of the system.
     pub(crate) colours: Option<&'static str>,
     pub(crate) now: Timestamp,
-    /// The node that answers; `None` before it has joined a cluster.
+    /// The node that serves the page; `None` before it has joined a cluster.
     pub(crate) node_id: Option<u64>,
-    /// Whether the node hears no quorum, so that its state may be old.
+    /// Whether the node cannot reach a quorum, so that its state may be stale.
     pub(crate) is_cut_off: bool,
 }
 
@@ -100,7 +100,7 @@ impl PageContext {
         self.path.split('/').next().unwrap_or_default()
     }
 
-    /// Whether the person may make this call of the admin API, such as `DrainNode`.
+    /// Whether the user may make this call of the admin API, such as `DrainNode`.
     pub(crate) fn may(&self, call: &str) -> bool {
         least_role(call).is_some_and(|least| self.role >= least)
     }
@@ -143,7 +143,7 @@ pub(super) fn own_zone() -> TimeZone {
     known.filter(|zone| zone.iana_name().is_some_and(|name| name != "Etc/UTC")).unwrap_or(TimeZone::UTC)
 }
 
-/// Encodes a text so that no character of it has a meaning in an address.
+/// Percent-encodes a string for use in a URL.
 pub(super) fn encoded(text: &str) -> String {
     let mut encoded = String::with_capacity(text.len());
     for byte in text.bytes() {
@@ -171,7 +171,7 @@ fn origin<B>(request: &Request<B>) -> String {
 
 #[cfg(test)]
 impl PageContext {
-    /// A page that somebody with this role looks at, on 22 December 2026 at 14:32 UTC.
+    /// A page view by a user with this role, on 22 December 2026 at 14:32 UTC.
     #[allow(clippy::unwrap_used)]
     pub(crate) fn for_test(address: &str, role: Role) -> Self {
         let mut request = Request::get(address).body(()).unwrap();

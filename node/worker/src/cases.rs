@@ -1,4 +1,4 @@
-//! The part of `starling record-work` that takes recorded rows out, so that a model is asked about them again.
+//! The part of `starling record-work` that extracts logged rows for a replay.
 
 use std::path::Path;
 

@@ -27,7 +27,7 @@ use self::repetition::{Repetition, TOO_FEW_REQUESTS};
 use crate::ScoringError;
 use crate::drift_report::{BINS_MAX, DriftReport, kind_of, summarize};
 
-/// Most rows that are compared for each period. If there are more, a random sample is drawn.
+/// Maximum number of rows that are compared for each period. If there are more, a random sample is drawn.
 const ROWS_MAX: u64 = 50_000;
 /// The same for files, each of which is decoded.
 const FILE_ROWS_MAX: u64 = 500;
@@ -41,7 +41,7 @@ pub fn default_reach(last: Duration) -> Duration {
     EARLIER_DEFAULT.max(last.saturating_mul(2))
 }
 
-/// A time range, as SQL conditions and in words.
+/// A time range, as SQL conditions and as a description.
 #[derive(Debug, Clone)]
 pub struct SqlPeriod {
     start: String,

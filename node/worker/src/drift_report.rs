@@ -14,7 +14,7 @@ use starling_statistics::quality::Period;
 
 use crate::ScoringError;
 
-/// Most bins in the summary of a column.
+/// Maximum number of bins in the summary of a column.
 pub const BINS_MAX: usize = 64;
 /// Added to the name of a column when its share of missing values is compared.
 const IS_MISSING: &str = " is missing";
@@ -42,7 +42,7 @@ struct ComparedColumn {
 #[derive(Debug, Default)]
 pub struct DriftReport {
     columns: Vec<ComparedColumn>,
-    /// The columns that only an earlier period covers, beside those of a reference.
+    /// The columns that only an earlier period covers, in addition to those of a reference.
     other_columns: Vec<ComparedColumn>,
     /// Number of rows in the current period.
     pub rows: u64,

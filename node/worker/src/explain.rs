@@ -1,4 +1,5 @@
-//! `starling explain-work`: a process that a node starts to explain recorded answers. It loads the version by itself.
+//! `starling explain-work`: a process that a node starts to explain logged predictions. It loads the version
+//! by itself.
 
 use std::error::Error;
 use std::path::Path;

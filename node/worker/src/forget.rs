@@ -10,7 +10,7 @@ use starling_rows::inference_log::{FoundRequest, RowCondition, SearchResult, fin
 
 use super::inference_log::{read, table_of};
 
-/// The condition also finds values that were recorded as hashes.
+/// The condition also finds values that were logged as hashes.
 pub(super) fn condition(which: RowFilter) -> Result<RowCondition, RowsError> {
     let hasher = Hasher::new(&which.hash_key);
     let hasher =

@@ -1,5 +1,5 @@
-//! `starling record-work`: a process that a node starts for its record of predictions. It reads one request
-//! from standard input, and writes the result to standard output.
+//! `starling record-work`: a process that a node starts for its inference log. It reads one request from
+//! standard input, and writes the result to standard output.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -34,7 +34,7 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
 /// Reads a request, carries it out and reports the result.
 pub fn run() -> Result<(), ScoringError> {
-    // Only a replay needs the locale, so other work goes on without it.
+    // Only a replay needs the locale, so other work continues without it.
     let _ = crate::prepare_locale();
     let request: LogWork = read_request(LogWork::priority)?;
     let may_quote = request.may_quote();
@@ -119,7 +119,7 @@ async fn execute(request: LogWork) -> Result<LogWorkReply, RowsError> {
         LogWork::Tidy { place, tables, outcomes } => {
             let mut outcome = Box::pin(expire_outcomes(&place, outcomes)).await;
             for (name, expired) in tables {
-                // A damaged table must not delay the deletion of old rows in the other tables.
+                // A corrupt table must not delay the deletion of old rows in the other tables.
                 outcome = outcome.and(Box::pin(compact(&place, &name, expired)).await);
             }
             outcome?;
@@ -133,7 +133,7 @@ fn table(place: &str, name: &str) -> Result<InferenceLogTable, RowsError> {
     Ok(InferenceLogTable::at(&format!("{}/{name}", place.trim_end_matches('/')))?.with_speedup(speedup()))
 }
 
-/// The node ends a process that is silent for long.
+/// The node ends a process that reports nothing for a long time.
 fn report_progress() {
     static REPORTED: Mutex<Option<Instant>> = Mutex::new(None);
     let mut reported = REPORTED.lock().unwrap_or_else(PoisonError::into_inner);
@@ -176,7 +176,7 @@ pub(super) fn table_of(entry: &starling_proto::record::Entry) -> Option<(String,
     })
 }
 
-/// Returns the rows in a piece of the journal, by table.
+/// Returns the rows in a journal file, by table.
 pub(super) fn read(piece: &Path) -> Result<BTreeMap<String, InferenceLogRows>, RowsError> {
     let content = std::fs::read(piece)?.into();
     let mut by_model = BTreeMap::<_, Vec<LoggedRequest>>::new();
@@ -305,7 +305,7 @@ fn parameter(name: String, choice: ParameterChoice) -> Option<LoggedValue> {
     let (element, raw) = match choice {
         ParameterChoice::BoolParam(value) => (Element::Bool, vec![value.into()]),
         ParameterChoice::Int64Param(value) => (Element::Int64, value.to_le_bytes().to_vec()),
-        // Clients send whole numbers in either type.
+        // Clients send integers in either type.
         ParameterChoice::Uint64Param(value) => {
             (Element::Int64, i64::try_from(value).ok()?.to_le_bytes().to_vec())
         }

@@ -77,7 +77,7 @@ struct Failure(WorkError);
 
 impl From<RowsError> for Failure {
     fn from(error: RowsError) -> Self {
-        // An error of storage or of the model may pass. An error in rows or columns does not.
+        // An error of storage or of the model may be transient. An error in rows or columns is not.
         let is_transient = matches!(error, RowsError::Storage { .. } | RowsError::Model(_));
         let reason = logged(&error.reason());
         Self(if is_transient { Transient(reason) } else { Permanent(reason) })
@@ -578,7 +578,7 @@ async fn score_piece(
     Ok(TaskOutput::Scored { rows, bad_rows: quarantine.count(), unknown_categories })
 }
 
-/// Opens the output with the first answers, because they determine its columns.
+/// Opens the output with the first predictions, because they determine its columns.
 struct PieceWriter<'a> {
     batch: &'a BatchJob,
     piece: &'a str,

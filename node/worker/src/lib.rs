@@ -1,5 +1,5 @@
-//! Processes that a node starts to work for it: for jobs, for the inference log, and to explain predictions.
-//! Each reads one request from standard input, reports on standard output, and ends with the node. `starling run`
+//! Worker processes that a node starts for jobs, for the inference log, and to explain predictions. Each
+//! reads one request from standard input, reports on standard output, and ends with the node. `starling run`
 //! shares their [`scoring`].
 
 mod cases;
@@ -99,7 +99,7 @@ fn log(line: &str) {
     let _ = writeln!(std::io::stderr(), "{}{line}", starling_control::worker_process::WARNING);
 }
 
-/// Returns a description that may be stored. The quotation goes to the node's log.
+/// Returns a description that may be stored. Quoted data goes to the node's log.
 fn logged(reason: &Reason) -> String {
     if reason.has_quotation() {
         log(reason.with_quotation());

@@ -1,4 +1,4 @@
-//! Connects to the first of several servers that answers.
+//! Connects to the first of several servers that responds.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use parking_lot::Mutex;
 
 use super::ClientError;
 
-/// If a node has not answered after this time, the next one is tried as well.
+/// If a node has not responded after this time, the next one is tried as well.
 pub const HEAD_START: Duration = Duration::from_secs(1);
 
-/// The node that answered last. A command may connect several times, and should not wait for a dead node each
-/// time.
+/// The node that responded last. A command may connect several times, and should not wait for a dead node
+/// each time.
 static ANSWERED: Mutex<Option<String>> = Mutex::new(None);
 
 /// Splits a list of servers at its commas.
@@ -20,8 +20,8 @@ pub fn servers(named: &str) -> Vec<&str> {
     named.split(',').map(str::trim).filter(|server| !server.is_empty()).collect()
 }
 
-/// Connects to the first server that answers, and returns its address too. If none answers, returns the first
-/// error.
+/// Connects to the first server that responds, and returns its address too. If none responds, returns the
+/// first error.
 pub async fn reach<T, F>(named: &str, connect: impl Fn(String) -> F) -> Result<(String, T), ClientError>
 where
     F: Future<Output = Result<T, ClientError>>,
@@ -32,7 +32,7 @@ where
     };
     let before = ANSWERED.lock().clone();
     let is_known = before.is_some();
-    // The server that answered last comes first. The others keep their order.
+    // The server that responded last comes first. The others keep their order.
     servers.sort_by_key(|server| Some(server) != before.as_ref());
     let (server, reached) = first_of(servers, HEAD_START, connect).await?;
     if let Some(warn) = super::ON_WARNING.get()
@@ -45,7 +45,7 @@ where
     Ok((server, reached))
 }
 
-/// Like [`reach`], for servers in this order. After `head_start` without an answer the next one is tried as
+/// Like [`reach`], for servers in this order. After `head_start` without a response the next one is tried as
 /// well.
 pub async fn first_of<T, F>(
     servers: Vec<String>,
@@ -82,7 +82,7 @@ where
 mod tests {
     use super::*;
 
-    /// The name of a server says how it behaves.
+    /// A fake server, whose name selects its behavior.
     async fn connect(server: String) -> Result<u8, ClientError> {
         match server.as_str() {
             "silent" => std::future::pending().await,

@@ -50,12 +50,12 @@ impl tonic::service::Interceptor for Authorization {
     }
 }
 
-/// Connects to the first server that answers. If none does, the error names one of them and the reason.
+/// Connects to the first server that responds. If none does, the error names one of them and the reason.
 pub async fn connect(servers: &str) -> Result<Channel, ClientError> {
     connect_to_any(servers).await.map(|(_, channel)| channel)
 }
 
-/// Like [`connect`], and also returns the server that answered.
+/// Like [`connect`], and also returns the server that responded.
 pub async fn connect_to_any(servers: &str) -> Result<(String, Channel), ClientError> {
     let has_choice = any_node::servers(servers).len() > 1;
     let connect = |server: String| async move {
@@ -70,8 +70,8 @@ pub async fn connect_to_any(servers: &str) -> Result<(String, Channel), ClientEr
     Ok((server, channel))
 }
 
-/// The kernel accepts connections for a process that is frozen, so only an answer shows that the node works. A
-/// refusal is an answer too.
+/// The kernel accepts connections for a process that is frozen, so only a response shows that the node works.
+/// A refusal is a response too.
 async fn require_answer(server: String, channel: Channel) -> Result<(), ClientError> {
     let mut client = GrpcInferenceServiceClient::new(channel);
     let reason = match tokio::time::timeout(ANSWER_TIMEOUT, client.server_live(ServerLiveRequest {})).await {
@@ -166,7 +166,7 @@ pub fn is_loopback(host: &str) -> bool {
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|host| host.to_canonical().is_loopback())
 }
 
-/// Makes connections under TLS that speak this protocol, such as `h2`.
+/// Creates a TLS connector for this ALPN protocol, such as `h2`.
 pub fn tls(credentials: &UserAuth, protocol: &[u8]) -> Result<TlsConnector, ClientError> {
     let config = client_config(!credentials.trusts_cluster_only, &credentials.authorities);
     let mut config = config.map_err(|error| ClientError::Local(error.to_string()))?;

@@ -35,8 +35,8 @@ pub struct UserAuth {
     /// Only `authorities` are trusted, not those of the system. Needed if the token comes from a cluster's
     /// secret that the user did not name.
     pub trusts_cluster_only: bool,
-    /// The token comes from a cluster's secret that the user can read. Nobody has said that the server
-    /// belongs to that cluster.
+    /// The token comes from a cluster's secret that the user can read. The server is not known to belong to
+    /// that cluster.
     pub is_for_any_server: bool,
 }
 
@@ -63,7 +63,7 @@ impl UserAuth {
         let of_login = login.map(Login::credentials).transpose()?;
         let mut credentials = match (token_from_environment(), of_login, secrets()?) {
             (Some(token), of_login, _) => {
-                // The login still says which authorities to trust.
+                // The login still determines which authorities to trust.
                 let authorities = of_login.unwrap_or_default().authorities;
                 Self { token: Some(token), is_explicit: true, authorities, ..Self::default() }
             }
@@ -92,7 +92,7 @@ impl UserAuth {
 }
 
 impl Login {
-    /// Returns `None` if nobody has logged in.
+    /// Returns `None` if the user has not logged in.
     pub fn read() -> Result<Option<Self>, ClientError> {
         let Some(file) = private_file::path(LOGIN_FILE) else { return Ok(None) };
         let Some(text) = private_file::read(&file)? else { return Ok(None) };

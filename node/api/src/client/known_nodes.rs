@@ -1,5 +1,5 @@
-//! Keeps the nodes of the cluster where the user has logged in. The login is valid at all of them, and each
-//! can replace another. They are stored in a file beside the login, and refreshed every day.
+//! Caches the nodes of the cluster that the user has logged in to. The login is valid at all of them, so any
+//! node can be a fallback. The list is stored next to the login file, and refreshed every day.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -18,10 +18,10 @@ const REFRESH_EVERY: Duration = Duration::from_hours(24);
 /// Longest time that a command waits for the list of nodes. After that it continues with the nodes that it
 /// knows.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
-/// Most nodes that may replace the one where the user has logged in.
+/// Maximum number of fallback nodes for the login's server.
 const FALLBACKS_MAX: usize = 7;
 
-/// The nodes that the cluster named last.
+/// The node list that the cluster last returned.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KnownNodes {
     /// Server of the login that the nodes belong to.

@@ -13,7 +13,7 @@ use std::sync::OnceLock;
 /// Receives the client's warnings. Without it, they are dropped.
 pub static ON_WARNING: OnceLock<fn(&str)> = OnceLock::new();
 
-/// The reason why a call has no answer, worded for the user of a command.
+/// The reason why a call failed, worded for the user of a command.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// The address, the login or a certificate is wrong.
@@ -33,7 +33,7 @@ pub enum ClientError {
          out: check with `starling get`, then try again"
     )]
     Lost(String),
-    /// The node answered with an error.
+    /// The node responded with an error.
     #[error("{}", .0.message())]
     Refused(Box<tonic::Status>),
     #[error("the node did not respond in time; raise --timeout to wait longer")]

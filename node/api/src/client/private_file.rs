@@ -27,7 +27,7 @@ pub fn read(path: &Path) -> Result<Option<String>, ClientError> {
     }
 }
 
-/// Replaces an older file in one step.
+/// Replaces an existing file atomically.
 pub fn write(path: &Path, content: &impl Serialize) -> Result<(), ClientError> {
     if let Some(folder) = path.parent() {
         fs::create_dir_all(folder).map_err(|error| failed(path, &error))?;

@@ -24,7 +24,7 @@ use starling_tensors::nested_json::{to_json, to_json_with_names};
 
 use crate::json_rows::{self, Dialect};
 
-/// Stands for the key of a lookup. A real key could be personal data.
+/// Placeholder for the key of a lookup. A real key could be personal data.
 const KEY_PLACEHOLDER: &str = "example-id";
 
 pub struct Example<'a> {
@@ -60,7 +60,7 @@ impl<'a> Example<'a> {
         Self { binary: response.binary_inputs, ..Self::new(schema, response.inputs) }
     }
 
-    /// Whether a field takes files. Only plain JSON has a form for them, `{"b64": …}`.
+    /// Whether a field takes files. Only plain JSON has an encoding for them, `{"b64": …}`.
     pub fn is_binary(&self, field: &RequestField) -> bool {
         field.data_type == Some(DataType::Bytes) && self.binary.contains(&field.name)
     }
@@ -105,13 +105,13 @@ impl<'a> Example<'a> {
         let body = Value::Object(row.iter().cloned().collect()).to_string();
         let read = json_rows::read(body.as_bytes(), self.schema, Dialect::Predict).ok()?;
         let keeps_its_shape = |input: &InferInputTensor| {
-            // The reader may have joined named columns to their matrix, which is no field.
+            // The reader may have joined named columns to their matrix, which is not a field.
             self.schema.field(&input.name).is_none_or(|field| self.shape(field) == input.shape)
         };
         read.request.inputs.iter().all(keeps_its_shape).then_some(row)
     }
 
-    /// Number of values in the request. Check it before asking for the request of an image model.
+    /// Number of values in the request. Check it before building the request of an image model.
     pub fn size(&self) -> i64 {
         self.fields().fold(0, |sum: i64, field| sum.saturating_add(element_count(&self.shape(field))))
     }
@@ -156,7 +156,7 @@ impl<'a> Example<'a> {
     }
 }
 
-/// Writes the bytes that happen to be UTF-8 like all others.
+/// Encodes bytes that happen to be valid UTF-8 in the same way as other bytes.
 fn mark_as_bytes(values: &mut Value) {
     match values {
         Value::String(text) => *values = json!({ "b64": STANDARD.encode(text) }),
@@ -176,7 +176,7 @@ pub fn is_needed(field: &RequestField) -> bool {
     field.is_in_examples() && (field.presence > Presence::Optional || field.is_lookup_key || field.is_item_id)
 }
 
-/// A field that is no input is sent as a string.
+/// A field that is not an input is sent as a string.
 pub fn tensor(field: &RequestField) -> Tensor {
     let datatype = field.data_type.unwrap_or(DataType::Bytes).name().to_owned();
     Tensor { name: field.name.clone(), datatype, shape: field.shape.clone() }
@@ -197,7 +197,7 @@ fn element_count(shape: &[i64]) -> i64 {
     shape.iter().fold(1, |count: i64, length| count.saturating_mul(*length))
 }
 
-/// Splits a sampled matrix. `None` if the input is no matrix with named columns.
+/// Splits a sampled matrix. `None` if the input is not a matrix with named columns.
 fn columns_of(schema: &RequestSchema, input: &Input) -> Option<Vec<Input>> {
     let matrix = schema.matrices.iter().find(|matrix| matrix.is(&input.name, &input.shape))?;
     let mut request = ModelInferRequest::default();

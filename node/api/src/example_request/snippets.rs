@@ -29,7 +29,7 @@ pub struct Snippets {
     pub python: Option<String>,
     /// Uses the package `starling_client`. `None` unless the request is a plain row.
     pub client: Option<String>,
-    /// Sentences about the things to set or replace first.
+    /// Notes on values that the user must set or replace first.
     pub notes: Vec<String>,
 }
 
@@ -195,7 +195,7 @@ fn object<'a>(entries: impl Iterator<Item = (&'a String, &'a Value)>, language: 
     format!("{{{}}}", entries.collect::<Vec<_>>().join(", "))
 }
 
-/// A string literal of both JSON and Python that can stand between a shell's single quotes.
+/// A string literal of both JSON and Python that is safe between a shell's single quotes.
 fn string(text: &str) -> String {
     let mut written = String::from('"');
     for letter in text.chars() {

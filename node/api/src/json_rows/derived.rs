@@ -1,5 +1,5 @@
-//! The second reading of a body that does not fit the model's fields as it is written: keeps the fields that fit. Nested
-//! objects become fields with dotted names.
+//! Fallback parser for a body that does not match the model's fields: it keeps the fields that do match.
+//! Nested objects become fields with dotted names.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -18,7 +18,7 @@ use super::{
 };
 use crate::RequestError;
 
-/// Most cells that are derived, which counts the fields that rows leave out.
+/// Maximum number of derived cells, including fields that rows leave out.
 const CELLS_MAX: usize = 1 << 22;
 const DEPTH_MAX: usize = 16;
 
@@ -26,7 +26,8 @@ pub(super) struct Derived {
     pub read: RowsRequest,
     /// Whether the tensors have every value, and every required field.
     pub is_complete: bool,
-    /// The first field that does not fit, if the body has nested objects. The first reading would blame those.
+    /// The first field that does not fit, if the body has nested objects. The strict parser would report the
+    /// nested objects instead.
     pub nested_problem: Option<RequestError>,
 }
 

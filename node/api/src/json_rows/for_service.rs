@@ -40,7 +40,7 @@ pub fn read_for_service(
         Ok(read) => {
             // A rebuilt call adds the envelope that the caller has left out.
             let is_bare = schema.envelope.is_some() && unwrapped.is_none();
-            // It also leaves out the pass-through fields.
+            // A rebuilt call also leaves out the pass-through fields.
             let is_only_kept = |name: &str| schema.field(name).is_some_and(|field| !field.is_input());
             let has_kept = read.request.inputs.iter().any(|input| is_only_kept(&input.name));
             raw.set_form(if is_bare || has_kept {
@@ -99,7 +99,7 @@ fn form_of(body: Json<'_>, read: &RowsRequest, schema: &RequestSchema) -> BodyFo
     let relies_on_starling = names.any(|name| is_respelled(&name))
         || read.request.parameters.keys().any(|name| is_for_server(name))
         || form != BodyForm::Row && entry("id").is_some()
-        // A `rows` service has always got objects.
+        // A `rows` service always receives objects.
         || form == BodyForm::Rows && first.kind() != JsonKind::Object;
     if relies_on_starling { BodyForm::Translated } else { form }
 }

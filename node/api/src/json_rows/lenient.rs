@@ -1,5 +1,5 @@
-//! Rewrites a value of a stream's message that a request could not have, but a table could. `docs/reference/values.md`
-//! lists the differences.
+//! Rewrites a value of a stream's message that is valid in a table but not in a request.
+//! `docs/reference/values.md` lists the differences.
 
 use starling_domain::models::DataType;
 use starling_tensors::json_column::base64_bytes;

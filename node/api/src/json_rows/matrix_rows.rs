@@ -1,5 +1,6 @@
-//! A shortcut for a model whose fields are the named columns of one matrix of floats: one tensor costs much less than
-//! one for each column. `None` means that the rows need the general path, which also describes their errors.
+//! Fast path for a model whose fields are the named columns of one matrix of floats: one tensor costs much
+//! less than one for each column. `None` means that the rows need the general path, which also describes
+//! their errors.
 
 use starling_domain::models::DataType;
 use starling_serving::request_schema::{RequestField, RequestSchema};

@@ -15,7 +15,7 @@ use super::sent_field::located;
 use super::table::{JsonTable, name_in, type_in};
 use super::{Dialect, lenient, shortened};
 
-/// Most names that an error lists.
+/// Maximum number of names that an error lists.
 const LISTED_MAX: usize = 40;
 
 /// Assigns the fields of a message to inputs and copies. Messages with the same names in the same order share it.
@@ -32,7 +32,7 @@ pub struct MessageLayout {
 pub struct Feed {
     /// Index among the fields of the schema, followed by its matrices.
     target: usize,
-    /// Several only by a map.
+    /// Has several entries only if a map lists several fields.
     pub sources: Vec<usize>,
 }
 
@@ -56,12 +56,12 @@ fn may_be_sent(field: &RequestField) -> bool {
     field.looked_up.as_ref().is_none_or(|source| source.is_overridable)
 }
 
-/// The names under which a message can have something for the model.
+/// The field names that the model can read from a message.
 pub fn names_in_messages(schema: &RequestSchema) -> impl Iterator<Item = &str> {
     targets(schema).map(|target| name_in(schema, target))
 }
 
-/// Of matrices with one name, only the first.
+/// If several matrices have the same name, only the first is included.
 fn targets(schema: &RequestSchema) -> impl Iterator<Item = usize> {
     let fields = &schema.fields;
     let matrices = &schema.matrices;
@@ -156,7 +156,8 @@ fn by_own_names(by_name: &BTreeMap<&str, usize>, schema: &RequestSchema) -> BTre
         Some((target, vec![by_name[names[at]]]))
     };
     let mut feeds: BTreeMap<usize, Vec<usize>> = candidates.into_iter().filter_map(nearest).collect();
-    // Another version's spelling feeds that version alone only if the main one has a field of its own.
+    // A name in another version's spelling feeds only that version if the message has a separate field for
+    // the main version.
     for (place, field) in schema.fields.iter().enumerate().skip(schema.main.field_count) {
         let meant = schema.meant_by(&field.name).filter(|meant| *meant != place);
         if meant.is_some_and(|meant| feeds.get(&meant) == feeds.get(&place)) {
@@ -166,8 +167,8 @@ fn by_own_names(by_name: &BTreeMap<&str, usize>, schema: &RequestSchema) -> BTre
     feeds
 }
 
-/// Leaves either a matrix or its columns: the columns if the main version has all that it needs, unless the matrix is
-/// mapped. Returns the fields that a matrix stands for.
+/// Leaves either a matrix or its columns: the columns if the main version has all that it needs, unless the
+/// matrix is mapped. Returns the fields that a matrix represents.
 fn choose_forms(
     feeds: &mut BTreeMap<usize, Vec<usize>>,
     schema: &RequestSchema,

@@ -42,9 +42,9 @@ const ENVELOPES: [&str; 4] = ["instances", "inputs", "dataframe_records", "dataf
 /// The other keys that an envelope can have.
 const ENVELOPE_KEYS: [&str; 8] =
     ["columns", "data", "index", "parameters", "params", "id", "client_request_id", "signature_name"];
-/// Most parameters of a request.
+/// Maximum number of parameters of a request.
 pub const PARAMETERS_MAX: usize = 1_024;
-/// Most bytes of a caller's own name that an error repeats.
+/// Maximum number of bytes of a caller's own name that an error repeats.
 const NAME_BYTES_MAX: usize = 100;
 
 /// The conventions of the caller, where they differ.
@@ -60,7 +60,7 @@ pub enum Dialect {
     Message,
 }
 
-/// The form in which the caller expects the predictions.
+/// The response format that the caller expects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AnswerForm {
     /// One object.
@@ -81,11 +81,11 @@ pub struct RowsRequest {
     pub rows: usize,
     pub kept: Vec<PassThroughJson>,
     pub as_sent: AsSent,
-    /// Whether the caller has used the model's `envelope`, and expects it in the answer.
+    /// Whether the caller has used the model's `envelope`, and expects it in the response.
     pub is_wrapped: bool,
 }
 
-/// A pass-through field with the JSON text of each row's value, so that the answer repeats it exactly.
+/// A pass-through field with the JSON text of each row's value, so that the response repeats it exactly.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PassThroughJson {
     pub name: String,
@@ -93,11 +93,11 @@ pub struct PassThroughJson {
 }
 
 impl PassThroughJson {
-    /// `None` for an input that has lists or bytes. The answer repeats its tensor instead.
+    /// `None` for an input that has lists or bytes. The response repeats its tensor instead.
     fn new(name: &str, values: &[Json<'_>]) -> Option<Self> {
         let text = |value: &Json<'_>| match (value.kind(), value.text()) {
             (JsonKind::List | JsonKind::Object, _) => None,
-            // Most clients cannot read these words.
+            // Most clients cannot read these literals.
             (_, "NaN" | "Infinity" | "-Infinity") => Some("null".to_owned()),
             (_, text) => Some(text.to_owned()),
         };
@@ -211,7 +211,7 @@ fn read_json<'j>(
             // An object with more entries has a key that is unknown or repeated, and these include it.
             let entries_max = schema.fields.len() + schema.matrices.len() + ENVELOPE_KEYS.len() + 1;
             let entries: Vec<Entry<'_>> = body.entries().take(entries_max).collect();
-            // Beside other fields, a key may also be the input of another version than the main one.
+            // Together with other fields, a key may also be the input of another version than the main one.
             let is_of_envelope = |name: &str| ENVELOPES.contains(&name) || ENVELOPE_KEYS.contains(&name);
             let is_field = |key: &str| {
                 schema.main_knows(key)
@@ -272,7 +272,7 @@ fn is_single_value(value: Json<'_>) -> bool {
     !matches!(value.kind(), JsonKind::List | JsonKind::Object)
 }
 
-/// Reads the rows under `rows_key`, and the options beside them.
+/// Reads the rows under `rows_key`, and the options next to them.
 fn read_envelope<'j>(
     rows_key: &str,
     entries: &[Entry<'j>],

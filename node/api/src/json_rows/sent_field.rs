@@ -18,7 +18,7 @@ use super::{Dialect, shortened, untyped};
 
 pub(super) struct SentField<'s, 'j> {
     pub name: &'s str,
-    /// `None` for a matrix.
+    /// The schema's description of the field; `None` for a matrix.
     pub described: Option<&'s RequestField>,
     /// `None` if no version takes the field.
     pub column: Option<JsonColumn<'s>>,
@@ -27,9 +27,9 @@ pub(super) struct SentField<'s, 'j> {
     pub rows: usize,
     /// The rows that have left the field out, from 0.
     pub absent: Vec<usize>,
-    /// Set if the field came as a whole tensor.
+    /// Set if the field was sent as a complete tensor.
     pub shape: Option<Vec<i64>>,
-    /// The first error of a field that the version which answers may ignore. Its further values are skipped.
+    /// The first error of a field that the serving version may ignore. Its further values are skipped.
     pub unread: Option<String>,
 }
 
@@ -52,7 +52,7 @@ impl<'s, 'j> SentField<'s, 'j> {
         Ok(())
     }
 
-    /// Adds a row that leaves the field out. Returns false if its column cannot have a gap.
+    /// Adds a row that leaves the field out. Returns false if its column cannot have a missing value.
     pub(super) fn push_gap(&mut self) -> bool {
         self.absent.push(self.rows);
         self.rows += 1;
@@ -64,7 +64,7 @@ impl<'s, 'j> SentField<'s, 'j> {
         self.column.as_mut().is_none_or(|column| column.push_gap(has_default))
     }
 
-    /// Returns the error, unless it is left to the version that answers. Only that one knows whether it ignores an
+    /// Returns the error, unless it is left to the serving version. Only that one knows whether it ignores an
     /// optional input. Pass-through fields and lookups do not depend on the version.
     pub(super) fn fail(&mut self, error: String) -> Result<(), String> {
         let is_plain = |it: &RequestField| !it.is_kept && !it.is_lookup_key && it.looked_up.is_none();
@@ -128,7 +128,7 @@ impl<'s, 'j> SentField<'s, 'j> {
     }
 }
 
-/// Only the version that answers knows whether its input takes missing values or fractions.
+/// Only the serving version knows whether its input takes missing values or fractions.
 fn first_unusual_rows(column: &JsonColumn<'_>) -> impl Iterator<Item = (String, InferParameter)> + use<> {
     let rows = [(NULL_PARAMETER, column.first_null_row), (FRACTION_PARAMETER, column.first_fraction_row)];
     let parameter = |row: usize| InferParameter::from(ParameterChoice::Uint64Param(row as u64));

@@ -46,7 +46,7 @@ pub fn shape_answer(layout: &ResponseLayout, has_envelope: bool, records: &str) 
     }
 }
 
-/// This node has written the text.
+/// This node generated the JSON, so it is valid.
 fn parsed(json: &str) -> Json<'_> {
     Json::parse(json.as_bytes()).unwrap_or(Json::NULL)
 }

@@ -1,5 +1,5 @@
-//! Sorts the values of a request into its fields, by rows or by columns, and makes a tensor of each field. Errors name
-//! the row, counted from 1, and the field.
+//! Groups the values of a request by field, by rows or by columns, and makes a tensor of each field. Errors
+//! name the row, counted from 1, and the field.
 
 use std::borrow::Cow;
 
@@ -21,9 +21,9 @@ use super::sent_field::{SentField, located};
 use super::{Dialect, PassThroughJson, is_same, is_single_value, shortened};
 use crate::RequestError;
 
-/// Most names of fields that an error lists.
+/// Maximum number of names of fields that an error lists.
 const LISTED_MAX: usize = 20;
-/// Most values that the rows of a request may leave out. `{}` can stand for thousands.
+/// Maximum number of values that the rows of a request may leave out. `{}` can omit thousands.
 const GAPS_MAX: usize = 1 << 22;
 /// Most rows for which memory is reserved before they are read.
 const RESERVED_ROWS_MAX: usize = 1_024;
@@ -31,7 +31,7 @@ const RESERVED_ROWS_MAX: usize = 1_024;
 pub(super) struct JsonTable<'s, 'j> {
     schema: &'s RequestSchema,
     dialect: Dialect,
-    /// One place for each field of the schema, and then for each of its matrices.
+    /// One slot for each field of the schema, and then for each of its matrices.
     fields: Vec<Option<SentField<'s, 'j>>>,
     /// Number of fields that the request has.
     width: usize,
@@ -40,7 +40,8 @@ pub(super) struct JsonTable<'s, 'j> {
     values_in_row: usize,
     /// Whether `add_as_matrix` took the rows.
     has_joined_columns: bool,
-    /// Whether a name feeds the field that is spelled so, even if the main version has a claim on it.
+    /// Whether a name feeds the field with exactly that spelling, even if it also matches a field of the main
+    /// version.
     pub(super) prefers_exact_names: bool,
     /// Number of values that rows have left out.
     gaps: usize,
@@ -126,8 +127,8 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         }
     }
 
-    /// Adds a message as the only row. Each value has the index of its field, and says whether it is left out if it
-    /// does not fit.
+    /// Adds a message as the only row. Each value has the index of its field, and a flag for whether it is
+    /// left out if it does not fit.
     pub(super) fn add_message(
         &mut self,
         values: impl Iterator<Item = (usize, Json<'j>, bool)>,
@@ -263,7 +264,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         value.kind() == JsonKind::Object && !is_bytes()
     }
 
-    /// The facts that the tensors will not show.
+    /// Facts about the original request that the tensors do not preserve.
     pub(super) fn as_sent(&self) -> AsSent {
         let ids = self.sent().find(|field| field.described.is_some_and(|it| it.is_item_id));
         let texts = |field: &SentField<'_, '_>| {
@@ -571,7 +572,7 @@ pub(super) fn type_in(schema: &RequestSchema, index: usize) -> Option<(DataType,
     let listed = &schema.matrices[index - schema.fields.len()].input;
     let of_main = schema.main.matrix.as_ref().filter(|matrix| matrix.name == listed.name);
     let matrix = of_main.unwrap_or(listed);
-    // If versions differ in their columns, the one that answers checks the width.
+    // If versions differ in their columns, the serving version checks the width.
     let is_alone = of_main.is_some() || schema.matrices.iter().all(|other| other.input.shape == matrix.shape);
     Some((matrix.data_type, if is_alone { &matrix.shape } else { &[-1, -1] }))
 }

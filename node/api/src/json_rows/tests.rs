@@ -1,4 +1,5 @@
-//! Tests the reader with seeded random tables in every envelope, with damaged bodies, and with examples of errors.
+//! Tests the reader with seeded random tables in every envelope, with corrupt bodies, and with examples of
+//! errors.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -13,7 +14,7 @@ use starling_proto::admin::request_schema_response::{Field, Matrix, TensorType};
 use super::*;
 
 const SEEDS: u8 = 200;
-/// Errors must not repeat it.
+/// A value that must never appear in an error.
 const SECRET: &str = "424242";
 
 struct Random(TestRng);
@@ -140,7 +141,7 @@ impl Case {
         Self { schema: schema(fields), cells, tensors }
     }
 
-    /// The table in every envelope, with the form of the answer that `:predict` gives to each.
+    /// The table in every envelope, with the form of the response that `:predict` gives to each.
     fn bodies(&self, random: &mut Random) -> Vec<(String, AnswerForm)> {
         let names: Vec<String> = self.schema.fields.iter().map(|field| field.name.clone()).collect();
         let entry = |key: &str, value: &str| (key.to_owned(), value.to_owned());

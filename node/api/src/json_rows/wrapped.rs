@@ -1,4 +1,5 @@
-//! Reads requests and writes answers through a model's `envelope`, so that a local version can take a service's place.
+//! Reads requests and writes responses through a model's `envelope`, so that a local version can replace a
+//! service.
 
 use std::borrow::Cow;
 
@@ -25,7 +26,8 @@ pub(super) fn require_only_rows(unwrapped: &Unwrapped<'_>) -> Result<(), Request
         .into())
 }
 
-/// In the rows of the answer, dotted names become nested objects, and the only output of a service a plain value.
+/// In the rows of the response, dotted names become nested objects, and the only output of a service a plain
+/// value.
 pub fn wrap_answer(envelope: &Envelope, form: AnswerForm, answer: String) -> String {
     let mut json = String::with_capacity(answer.len());
     match (form, Json::parse(answer.as_bytes())) {

@@ -9,7 +9,8 @@ use starling_control::sources::SourceError;
 use starling_engine::bundle;
 use starling_raft::artifacts::check_space;
 
-/// The free space is checked again after this many bytes, because an archive does not say how large it is.
+/// The free space is checked again after this many bytes, because an archive does not declare its unpacked
+/// size.
 const CHUNK_BYTES: u64 = 64 << 20;
 
 /// Returns the model's folder below `scratch` if `fetched` is a compressed tar, or a folder that holds nothing

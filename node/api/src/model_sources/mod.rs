@@ -7,7 +7,7 @@ use starling_proto::admin::Origin;
 
 pub use archive::unpack_compressed;
 
-/// `has_additions` says whether the version gets options or samples besides the files of its source.
+/// `has_additions` indicates whether the version gets options or samples besides the files of its source.
 pub fn origin(source: &ResolvedSource, has_additions: bool) -> Origin {
     Origin {
         source: source.source.clone(),

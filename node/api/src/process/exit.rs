@@ -1,4 +1,4 @@
-//! The end of a `starling` process, and the exit codes that docs/reference/cli-conventions.md documents.
+//! Process exit, and the exit codes that docs/reference/cli-conventions.md documents.
 #![allow(unsafe_code)]
 
 use std::io::{self, Write};

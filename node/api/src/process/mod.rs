@@ -1,4 +1,4 @@
-//! The temporary folder of a `starling` process, the Python that it starts, and its end.
+//! Process setup and exit: the temporary folder, the Python interpreter and exit codes.
 
 pub mod exit;
 pub mod python;

@@ -14,7 +14,7 @@ pub enum InterpreterError {
     Path(PathBuf, std::io::Error),
 }
 
-/// Finds the interpreter that somebody has named: a path, or a program on `PATH`.
+/// Finds the interpreter that the user specified: a path, or a program on `PATH`.
 pub fn named(program: &Path) -> Result<PathBuf, InterpreterError> {
     let has_folder = program.parent().is_some_and(|folder| !folder.as_os_str().is_empty());
     let found =
@@ -24,8 +24,8 @@ pub fn named(program: &Path) -> Result<PathBuf, InterpreterError> {
     std::path::absolute(&found).map_err(|error| InterpreterError::Path(found, error))
 }
 
-/// Finds the interpreter if nobody has named one. The one beside this binary belongs to the environment that
-/// both were installed into.
+/// Finds the default interpreter. One next to this binary belongs to the environment that both were installed
+/// into.
 pub fn usual() -> Option<PathBuf> {
     let binary = env::current_exe().ok();
     let beside = binary.as_deref().and_then(Path::parent).map(|folder| folder.join(USUAL));

@@ -20,9 +20,9 @@ const ELSEWHERE: &str = "starling-";
 /// The folder that this process has created. [`crate::process::exit::end`] removes it.
 static OWN: Mutex<Option<PathBuf>> = Mutex::new(None);
 
-/// Creates the folder for a node. `TMPDIR` takes precedence if it can be written to. Otherwise the folder
-/// lies in the data directory, which a node can always write to and which has the space that it was given.
-/// Returns the reason if `TMPDIR` is set and not used. Call this while the process has one thread.
+/// Creates the folder for a node. `TMPDIR` takes precedence if it can be written to. Otherwise the folder is
+/// in the data directory, which a node can always write to and which has the space that it was given. Returns
+/// the reason if `TMPDIR` is set and not used. Call this while the process has one thread.
 pub fn of_node(data_dir: &Path) -> io::Result<Option<String>> {
     let mut unusable = None;
     if let Some(given) = env::var_os(VARIABLE).filter(|given| !given.is_empty()) {

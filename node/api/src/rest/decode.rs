@@ -26,7 +26,7 @@ const BINARY_DATA: &str = "binary_data";
 const SHARED_MEMORY_REGION: &str = "shared_memory_region";
 const BINARY_DATA_OUTPUT: &str = "binary_data_output";
 
-/// A request, with the form in which its outputs are wanted.
+/// A request, with the requested format of its outputs.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DecodedBody {
     pub request: ModelInferRequest,

@@ -1,4 +1,4 @@
-//! Writes an answer as the body of an inference response: JSON, followed by binary tensors for the outputs
+//! Writes a response as the body of an inference response: JSON, followed by binary tensors for the outputs
 //! that were requested in binary. Pure.
 
 use std::collections::HashMap;
@@ -11,7 +11,7 @@ use starling_tensors::json_writer::{WriteError, push_quoted, write_json};
 
 use super::decode::{BINARY_DATA_SIZE, OutputForm};
 
-/// Initial size of the buffer, enough for an answer with its decision and one output.
+/// Initial size of the buffer, enough for a response with its decision and one output.
 const JSON_BYTES_USUAL: usize = 640;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub struct Encoded {
     pub json_bytes: Option<usize>,
 }
 
-/// Parameters that describe the decision, in addition to the answer's own.
+/// Parameters that describe the decision, in addition to the response's own.
 pub type DecisionFields<'a> = &'a [(&'static str, ParameterChoice)];
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -32,7 +32,7 @@ pub enum EncodeError {
     Output(String, WriteError),
 }
 
-/// Encodes an answer with raw outputs.
+/// Encodes a response with raw outputs.
 pub fn encode(
     response: &ModelInferResponse,
     decided: DecisionFields<'_>,
@@ -115,8 +115,8 @@ fn push_number(number: impl Display, json: &mut String) {
     let _ = write!(json, "{number}");
 }
 
-/// Writes the parameters in the order of their keys, so that equal answers have equal bodies. `binary_bytes`
-/// is the size of a tensor whose data follows the JSON.
+/// Writes the parameters in the order of their keys, so that equal responses have equal bodies.
+/// `binary_bytes` is the size of a tensor whose data follows the JSON.
 fn push_parameters(
     parameters: &HashMap<String, InferParameter>,
     decided: DecisionFields<'_>,
@@ -140,7 +140,7 @@ fn push_parameters(
     json.push('}');
 }
 
-/// A parameter of the answer, or the size of a tensor.
+/// A parameter of the response, or the size of a tensor.
 enum Written<'a> {
     Own(&'a str, Option<&'a ParameterChoice>),
     Size(usize),

@@ -9,7 +9,7 @@ use starling_proto::inference::InferParameter;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_tensors::python_json;
 
-/// Most parameters of one object. More are a mistake or an attack.
+/// Maximum number of parameters of one object. More are a mistake or an attack.
 const PARAMETERS_MAX: usize = 1_024;
 /// An object under this key is ignored, since some clients write their own headers there.
 const HEADERS: &str = "headers";

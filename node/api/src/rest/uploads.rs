@@ -20,14 +20,14 @@ use crate::image_request::add_images;
 use crate::json_rows::{self, AnswerForm, Dialect, RowsRequest};
 
 const PARTS_MAX: usize = 1_024;
-/// Most bytes by which a request grows when single values are repeated for its rows.
+/// Maximum number of bytes by which a request grows when single values are repeated for its rows.
 const REPEATED_BYTES_MAX: usize = 16 << 20;
 const FILE_TYPES: [&str; 4] = ["image/", "audio/", "video/", "application/pdf"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Upload<'a> {
     File,
-    /// With its content type.
+    /// A multipart form, with its content type.
     Form(&'a str),
 }
 
@@ -39,7 +39,7 @@ pub struct FormPart {
 }
 
 impl<'a> Upload<'a> {
-    /// Decides by the content type and the bytes; `None` for JSON, also if it is broken.
+    /// Decides by the content type and the bytes; `None` for JSON, even if it is broken.
     pub fn new(headers: &'a HeaderMap, body: &[u8]) -> Option<Self> {
         let content_type =
             headers.get(header::CONTENT_TYPE).and_then(|it| it.to_str().ok()).unwrap_or_default();
@@ -128,7 +128,7 @@ fn from_parts(parts: Vec<FormPart>, schema: &RequestSchema) -> Result<RowsReques
     Ok(RowsRequest { form: if rows == 1 { AnswerForm::Row } else { read.form }, ..read })
 }
 
-/// The only input that files without the name of a field can be for.
+/// Finds the only input that can take files sent without a field name.
 fn field_for_files<'a>(
     columns: &[(String, Vec<FormPart>)],
     schema: &'a RequestSchema,
@@ -184,7 +184,7 @@ fn as_json(
             match text {
                 None => json.extend(["{\"b64\":\"", &STANDARD.encode(&part.content), "\"}"]),
                 Some("") if !takes_strings => json.push_str("null"),
-                // Only a whole value passes, so a part cannot add fields.
+                // Only one complete JSON value is accepted, so a part cannot add fields.
                 Some(text) if !takes_strings && Json::parse(&part.content).is_ok() => json.push_str(text),
                 Some(text) => push_quoted(text, &mut json),
             }

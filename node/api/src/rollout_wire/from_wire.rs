@@ -1,4 +1,4 @@
-//! Converts the parts of messages to those of plans. Errors name the field as manifests spell it.
+//! Converts protobuf messages to the parts of a rollout plan. Errors name the field as manifests spell it.
 
 use starling_domain::rollouts::spec::{
     Arm, Bandit, BanditPolicy, CanaryStep, Correction, Experiment, GATE_WINDOW, Gate, GateTest, Guardrail,

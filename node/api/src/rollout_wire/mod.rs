@@ -1,4 +1,5 @@
-//! Converts the plans of rollouts between their types and messages, for the command line and the servers.
+//! Converts the plans of rollouts between domain types and protobuf messages, for the command line and the
+//! servers.
 
 mod from_wire;
 mod to_wire;

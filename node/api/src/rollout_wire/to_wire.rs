@@ -1,4 +1,4 @@
-//! Converts the parts of plans to those of messages.
+//! Converts the parts of a rollout plan to protobuf messages.
 
 use starling_domain::Ordinal;
 use starling_domain::rollouts::spec::{

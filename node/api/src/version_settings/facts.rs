@@ -1,5 +1,5 @@
-//! Decides which facts about the live version's file hold for a retrained one. Settings are always inherited, but
-//! names of columns, example rows, categories and classes describe the old training data. Pure.
+//! Decides which file-specific options of the live version apply to a retrained model. Settings are always
+//! inherited, but column names, example rows, categories and classes describe the old training data. Pure.
 
 use serde_json::{Map, Value};
 use starling_domain::Signature;
@@ -21,8 +21,9 @@ pub fn has_facts(options: &LiveOptions) -> bool {
     options.values().keys().any(|name| inheritance_of(name) != Inheritance::Setting)
 }
 
-/// The options that another file than that of the version `live` may get. `stated` has those of its flags and its own
-/// folder. Its inspection must still confirm the columns, by [`keep_names`], and the positions in the output map.
+/// Returns the options that a new file may inherit from the version `live`. `stated` has the options from the
+/// new file's flags and folder. Inspecting the file must still confirm the columns (see [`keep_names`]) and
+/// the positions in the output map.
 pub fn inherit(
     options: LiveOptions,
     stated: &Map<String, Value>,
@@ -60,9 +61,9 @@ pub fn feature_names(signature: &Signature) -> Vec<String> {
     by_column.inputs.iter().map(|input| input.name.clone()).collect()
 }
 
-/// Whether inherited facts leave each feature its `own` name. With them the features have the names `given`. A sample
-/// is matched by name, and `columns` by position. If this is false, the facts still hold for a file with the same
-/// names as the old one.
+/// Whether the inherited options preserve each feature's `own` name. `given` are the names with those options
+/// applied. A sample is matched by name, and `columns` by position. Even if this is false, the options still
+/// apply to a file with the same names as the old one.
 pub fn keep_names(own: &[String], given: &[String], has_columns: bool) -> bool {
     let plain =
         |name: &String| String::from_iter(name.chars().filter(|it| it.is_alphanumeric())).to_lowercase();

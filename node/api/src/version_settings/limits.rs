@@ -13,13 +13,13 @@ use starling_serving::{INSTANCES_MAX, MAX_BATCH_MAX, THREADS_MAX};
 /// is most likely a mistaken unit.
 const MAX_QUEUE_DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// Less does not hold Python with numpy, and is most likely a mistaken unit.
+/// Python with numpy needs at least this much. A smaller value most likely has the wrong unit.
 const MAX_MEMORY_BYTES_MIN: u64 = 64 << 20;
 
 /// Settings that would prevent loading, or would not have the intended effect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SettingsRefused {
-    /// The value would cost every node its memory, or every request its time.
+    /// The value would exhaust the memory of every node, or delay every request.
     #[error("{setting} is {value}; at most {max} is possible")]
     TooLarge {
         /// Key in a manifest, and flag of `starling model push`.
@@ -29,7 +29,7 @@ pub enum SettingsRefused {
         /// Largest allowed value.
         max: String,
     },
-    /// No process could begin.
+    /// The value is too small for a process to start.
     #[error("{setting} is {value}; at least {min} is needed")]
     TooSmall {
         /// Key in a manifest, and flag of `starling model push`.

@@ -177,7 +177,7 @@ fn word<T: Words + Send + Sync>() -> impl TypedValueParser<Value = Word<T>> {
 }
 
 impl VersionSpec {
-    /// Returns the settings in the form of the admin API, where zero stands for the default.
+    /// Returns the settings in the form of the admin API, where zero means the default.
     pub fn settings(&self) -> VersionSettings {
         self.settings_over(VersionSettings::default())
     }
@@ -222,7 +222,7 @@ impl VersionSpec {
         Ok(settings)
     }
 
-    /// Returns the options together with `engine` and `columns`, which a manifest has beside them.
+    /// Returns the options together with `engine` and `columns`, which a manifest has next to them.
     pub fn all_options(&self) -> ModelOptions {
         let mut options = self.options.clone();
         options.engine = options.engine.or(self.engine);
@@ -313,7 +313,7 @@ pub fn are_same(one: &VersionSettings, other: &VersionSettings) -> bool {
     whole(one) == whole(other)
 }
 
-/// Describes the settings that differ from the defaults, in the words of a manifest:
+/// Describes the settings that differ from the defaults, with the field names of a manifest:
 /// `maxBatch 32, mode local`. Empty if none differ.
 pub fn describe(settings: &VersionSettings) -> String {
     let batching = settings.batching.unwrap_or_default();

@@ -10,7 +10,7 @@ use sha2::{Digest, Sha256};
 use starling_engine::bundle::{GOLDEN_FOLDER, OPTIONS_FILE, is_bundle};
 use starling_engine::{SAMPLE_TABLES, prediction_tables};
 
-/// The Python client begins its sample like this.
+/// Prefix of a sample written by the Python client.
 const TYPED_JSON: &[u8] = br#"{"dtypes":"#;
 const OPTIONS_BYTES_MAX: u64 = 1 << 20;
 
@@ -73,7 +73,7 @@ pub fn is_sample(name: &str) -> bool {
     name == "sample.json" || SAMPLE_TABLES.contains(&name)
 }
 
-/// Such a file only tests the model.
+/// Whether the file is only used to test the model.
 fn is_check(name: &str) -> bool {
     Path::new(name).starts_with(GOLDEN_FOLDER) || prediction_tables().any(|table| table == name)
 }

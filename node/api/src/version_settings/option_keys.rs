@@ -9,13 +9,13 @@ use starling_engine::remote::INPUTS_OPTION;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Inheritance {
-    /// It says how to serve any file.
+    /// A serving option that applies to any file.
     Setting,
-    /// Only the user knows it for new files. Unknown keys count as these.
+    /// Only the user knows the value for a new file. Unknown keys are treated this way too.
     Never,
-    /// It describes the training data, so a release of another file stops until it is given anew.
+    /// The option describes the training data, so a release of another file stops until it is given again.
     StatedAgain,
-    /// It describes the old file, and the new one can confirm it.
+    /// The option describes the old file, and the new one can confirm it.
     IfItHolds,
 }
 

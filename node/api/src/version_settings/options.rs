@@ -1,5 +1,6 @@
-//! Options that say how a model's files are interpreted. They travel in the model's folder as `starling.json`, so
-//! they are part of the version's digest, and a new option needs no change of the admin API or the Raft log.
+//! Options that determine how a model's files are interpreted. They are stored in the model's folder as
+//! `starling.json`, so they are part of the version's digest, and a new option needs no change of the admin
+//! API or the Raft log.
 
 use std::collections::BTreeMap;
 
@@ -137,7 +138,7 @@ struct RemoteInput {
     optional: Option<bool>,
 }
 
-/// Declares an option whose value is one of some words.
+/// Declares an option whose value is one of a fixed set of names.
 macro_rules! one_of {
     ($name:ident: $($word:literal),+) => {
         #[derive(Debug, Clone, Copy, PartialEq)]
@@ -170,7 +171,7 @@ fn shapes(text: &str) -> Result<(String, String), String> {
 fn mapped_output(text: &str) -> Result<(String, OutputSource), String> {
     let (name, source) =
         text.split_once('=').ok_or("must be NAME=OUTPUT, such as score='probabilities[2]'")?;
-    // TensorFlow's outputs are called like `dense:0`, and a class may have a colon too.
+    // TensorFlow's outputs are named like `dense:0`, and a class may have a colon too.
     let is_type = |last: &str| last.starts_with(char::is_uppercase) && !last.ends_with(']');
     let source = match source.rsplit_once(':').filter(|(_, last)| is_type(last)) {
         Some((from, data_type)) => OutputSource::Converted {
@@ -219,7 +220,7 @@ impl ModelOptions {
         self.added_to(Map::new()).is_empty()
     }
 
-    /// No other options than these steps.
+    /// Creates options that have only these steps.
     pub fn from_steps(steps: Option<Vec<String>>) -> Self {
         Self { steps, ..Self::default() }
     }

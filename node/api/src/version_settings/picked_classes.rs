@@ -1,4 +1,4 @@
-//! Moves each position in an inherited output map to where the new file has its class. Pure.
+//! Updates each index in an inherited output map to the position of its class in the new file. Pure.
 
 use serde_json::Value;
 use starling_domain::models::OutputClasses;
@@ -51,7 +51,7 @@ pub fn follow(
     let mut problem = None;
     for (name, entry) in map.as_object_mut().into_iter().flatten() {
         let Some((source, position)) = position_in(entry) else { continue };
-        // The push says which outputs the new file has.
+        // The push reports the missing output, and lists the existing ones.
         let Some(new) = of_output(new, &source) else { continue };
         let unknown = OutputClasses::default();
         let old = of_output(old, name).unwrap_or(&unknown);
@@ -89,7 +89,7 @@ pub fn follow(
 
 fn place(old: &OutputClasses, new: &OutputClasses) -> Place {
     let Some(pick) = &old.pick else { return Place::Unconfirmed };
-    // Numbers from 0 count as no names, because a label encoder gives them anew when a class is added.
+    // Numbers from 0 count as no names, because a label encoder reassigns them when a class is added.
     let is_named = |class: &str| {
         if old.classes.is_empty() {
             value_of(class) != Some(pick.column.into())

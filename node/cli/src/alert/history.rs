@@ -1,4 +1,4 @@
-//! `starling alert history`: shows when alerts were pending, firing and over, and which contacts were
+//! `starling alert history`: shows when alerts were pending, firing and resolved, and which contacts were
 //! notified.
 
 use std::collections::BTreeSet;
@@ -44,7 +44,7 @@ async fn details(
     while let Some(change) = changes.message().await? {
         match change.happened.as_str() {
             "detail" => details.push(change),
-            // The contacts are read afterwards, and would repeat it.
+            // The contacts are read afterwards, and would repeat the warning.
             "lost" if kind == "Alert" => output::remark(&format!("warning: {}", change.about)),
             _ => {}
         }

@@ -30,7 +30,8 @@ pub async fn is_superseded(server: &str, route: &Weights, model: &Model) -> Resu
             is_same(route, &declared.weights, model) && (declared.superseded || !current.owner.is_empty())
         );
     }
-    // The model is older than the record, so the weights before its first rollout stand in.
+    // No declared route was recorded for this model, so the weights before its first rollout are used
+    // instead.
     let request = ListRolloutsRequest { model: model.name.clone(), stale: false };
     let all = rollouts(server).await?.list_rollouts(request).await?.into_inner().rollouts;
     let moves = |rollout: &Rollout| matches!(rollout.ending(), RolloutEnding::None | RolloutEnding::Promoted);
@@ -39,7 +40,7 @@ pub async fn is_superseded(server: &str, route: &Weights, model: &Model) -> Resu
 }
 
 /// Names the first version that the route would give more traffic although it was rolled back. A version that
-/// `starling route set` has left for a newer one was not.
+/// `starling route set` replaced with a newer one does not count as rolled back.
 pub async fn objection(server: &str, route: &Weights, model: &Model) -> Result<Option<String>, CliError> {
     let current = model.route.as_ref().map_or(&[][..], |route| &route.weights);
     let weight_of = |label: &str| current.iter().find(|it| it.version == label).map_or(0, |it| it.weight_ppm);

@@ -13,7 +13,7 @@ use starling_proto::admin::{Model, RouteFence, RouteRule, RouteShadow, VersionSe
 use super::manifest::ModelManifest;
 use super::plan::{ApplyPlan, ApplyStep};
 
-/// Returns a diff, or a line that says that nothing would change.
+/// Returns a diff, or a line that indicates that nothing would change.
 pub fn render(manifest: &ModelManifest, current: Option<&Model>, plan: &ApplyPlan) -> String {
     let name = &manifest.name;
     let kept = kept_line(plan);

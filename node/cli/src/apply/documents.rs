@@ -18,8 +18,8 @@ use super::super::{CliError, output};
 /// Number of documents that are written at the same time.
 const AT_ONCE_MAX: usize = 32;
 
-/// Writes the documents, or shows what would change. A document that somebody else has changed in the
-/// meantime is refused, not overwritten.
+/// Writes the documents, or shows what would change. A document that another user has changed in the meantime
+/// is refused, not overwritten.
 pub async fn apply(server: &str, documents: &[Document], dry_run: bool) -> Result<(), CliError> {
     send(server, documents, dry_run, output::print_done).await
 }

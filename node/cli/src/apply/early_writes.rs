@@ -1,4 +1,5 @@
-//! Takes back the documents that were written ahead of a model's pushes, if these fail. They decide what callers get.
+//! Restores the documents that were written before a model's pushes, if the pushes fail. These documents
+//! affect the responses that callers get.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Finds the line of a manifest in which a field stands.
+//! Maps the fields of a manifest to line numbers.
 
 use std::collections::HashMap;
 use std::fmt;

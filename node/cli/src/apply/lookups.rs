@@ -57,9 +57,9 @@ pub async fn unknown_lookup(
     }))
 }
 
-/// What the manifests say about the versions of a model.
+/// The changes that the manifests declare for the versions of a model.
 pub struct Release<'a> {
-    /// They push a version, or have a rollout.
+    /// Whether the manifests push a version, or have a rollout.
     pub is_under_way: bool,
     pub versions: Vec<&'a str>,
 }
@@ -117,7 +117,7 @@ pub async fn rebind(
     Ok(())
 }
 
-/// The versions that get requests or copies, or that the route's rollout may give some.
+/// The versions that get requests or mirrored requests, or that the route's rollout may give some.
 fn serving_versions(route: &Route) -> BTreeSet<&str> {
     let weighted = route.weights.iter().filter(|one| one.weight_ppm > 0 || !route.owner.is_empty());
     let rules = route.rules.iter().map(|rule| &rule.version);

@@ -74,7 +74,7 @@ pub struct ApplyArgs {
     timeout: Duration,
 }
 
-/// Returns the schemas of the manifests that are no resources.
+/// Returns the schemas of the manifests that are not resources.
 pub(super) fn schemas(generator: &mut SchemaGenerator) -> [(&'static str, Value); 2] {
     [
         ("Model", envelope::schema::<ModelForm>("Model", generator)),
@@ -277,7 +277,7 @@ async fn apply(
     Ok(())
 }
 
-/// A manifest, the model as the cluster has it, and the changes between them.
+/// A manifest, the model in its current state, and the changes between them.
 type PlannedModel = (ModelManifest, Option<Model>, ApplyPlan);
 
 async fn show_steps(server: &str, steps: &[Step], plans: &[PlannedModel]) -> Result<(), CliError> {

@@ -103,8 +103,8 @@ struct Placement {
     idle: Option<ManifestDuration>,
 }
 
-/// `document` is known to have the kind `Model`. `written` is the same document, with numbers and booleans as the
-/// texts in the file. Versions and weights are returned in order of their names.
+/// `document` is known to have the kind `Model`. `written` is the same document, with numbers and booleans as
+/// their source text. Versions and weights are returned in order of their names.
 pub fn read(document: &Value, written: &Value, folder: &Path) -> Parsed<ModelManifest> {
     let (name, form): (String, ModelForm) = envelope::read(document, written)?;
     let name: ModelName = at("metadata.name", parse(&name))?;

@@ -1,12 +1,12 @@
-//! Makes the `capture` that is in force while `apply` changes a model. It logs nothing that the stored or the declared
-//! one keeps out. Pure.
+//! Builds the `capture` that applies while `apply` changes a model. It excludes everything that either the
+//! stored or the declared one excludes from the log. Pure.
 
 use serde_json::Value;
 use starling_control::catalog::KINDS;
 use starling_control::inference_log::names;
 use starling_control::resources::Document;
 
-/// `None` if the `stored` document keeps out enough.
+/// `None` if the `stored` document already excludes everything necessary.
 pub fn narrowed(stored: &str, declared: &Document) -> Result<Option<Document>, String> {
     let [mut whole, new] =
         [stored, &declared.text].map(|text| serde_json::from_str::<Value>(text).unwrap_or_default());

@@ -1,5 +1,5 @@
-//! Orders the changes of `apply` so that, after each of them, the versions with traffic have all that they need, and
-//! nothing is logged that the old or the new manifests keep out. Pure.
+//! Orders the changes of `apply` so that, after each of them, the versions with traffic have all that they
+//! need, and nothing is logged that the old or the new manifests exclude. Pure.
 
 use std::collections::BTreeMap;
 

@@ -56,7 +56,7 @@ pub enum PlanError {
         /// The word `bytes`, or `settings` with both values.
         what: String,
     },
-    /// A new version has settings that could never be loaded, or that would not do what they say.
+    /// A new version has settings that could never be loaded, or that would not have the intended effect.
     #[error("version '{label}' of model '{model}': {refused}")]
     NewVersionRefused {
         model: String,
@@ -100,7 +100,7 @@ pub fn plan(manifest: &ModelManifest, current: Option<&Model>) -> Result<ApplyPl
         if let Some(existing) = current.and_then(|model| version(model, &desired.label)) {
             match require_equal(&manifest.name, desired, existing) {
                 Ok(()) => continue,
-                // A failed version has never answered a request, so the corrected one may take its place.
+                // A failed version has never served a request, so the corrected one may replace it.
                 Err(_) if existing.phase == "failed" => {}
                 Err(differs) => return Err(differs),
             }

@@ -42,7 +42,7 @@ pub async fn check(server: &str, documents: &[Document]) -> Result<(), CliError>
     Ok(())
 }
 
-/// Called after the documents are applied, so a failure to look them up is no error.
+/// Called after the documents are applied, so a failure to look them up is not an error.
 pub async fn show_meanings(server: &str, declared: &[Document]) {
     let qualities = declared.iter().filter(|document| document.key.kind.as_str() == Quality::NAME);
     for name in qualities.map(|quality| quality.key.name.as_str()) {

@@ -1,5 +1,5 @@
 //! Starts the rollouts of manifests. If the cluster already has a rollout of that name, it is left alone, and
-//! the output says how to run it again.
+//! the output explains how to run it again.
 
 use std::time::Duration;
 

@@ -58,7 +58,7 @@ pub fn shadows(forms: Vec<ShadowForm>) -> Parsed<Vec<RouteShadow>> {
     Ok(shadows)
 }
 
-/// Returns the first name that an earlier element has, and its place.
+/// Returns the first duplicate name, and its location.
 fn repeated<'a>(names: &[&'a str]) -> Option<(String, &'a str)> {
     let index = (0..names.len()).find(|index| names[..*index].contains(&names[*index]))?;
     Some((format!("[{index}]"), names[index]))

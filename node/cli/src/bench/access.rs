@@ -13,7 +13,7 @@ use starling_bench::tls::ClientTls;
 use super::{BenchArgs, ProtocolArg};
 use crate::{CliError, text_input};
 
-/// Returns the address of the first server that answers, with the port for the protocol.
+/// Returns the address of the first server that responds, with the port for the protocol.
 pub(super) async fn server(servers: &str, protocol: ProtocolArg) -> Result<String, CliError> {
     let server = match any_node::servers(servers)[..] {
         [] | [_] => servers.to_owned(),

@@ -78,7 +78,7 @@ async fn begin(
     let load = load.clone();
     let (tell, told) = oneshot::channel();
     let connect = move || {
-        // After Ctrl-C nothing receives the load. It is then dropped, which ends it.
+        // After Ctrl-C the receiver is gone. The running load is then dropped, which stops it.
         let _ = tell.send(generator::start(&server, &payload, &load));
     };
     let cannot = |reason: String| CliError::Local(format!("the load generator cannot run: {reason}"));
@@ -116,7 +116,7 @@ async fn given(asked: Option<JoinHandle<Option<Statistics>>>) -> Option<Statisti
     asked.await.ok().flatten()
 }
 
-/// Counts from the latest reading that was followed by an answer, because a window may be over before the
+/// Counts from the latest reading that was followed by a response, because a window may be over before the
 /// server has returned its counts.
 async fn add_server_times(
     outcome: &mut BenchResult,

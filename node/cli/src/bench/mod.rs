@@ -148,7 +148,7 @@ fn duration(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| "must be a number and a unit, such as 10s, 500ms or 2min".into())
 }
 
-/// Viewers choose the format by the ending of the name.
+/// Viewers choose the format by the file extension.
 fn svg_file(text: &str) -> Result<PathBuf, String> {
     let path = PathBuf::from(text);
     if path.extension().is_none_or(|ending| !ending.eq_ignore_ascii_case("svg")) {

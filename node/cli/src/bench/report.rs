@@ -1,4 +1,4 @@
-//! Prints the measurements as a table with remarks, or as a document.
+//! Prints the measurements as a table with notes, or as a document.
 
 use std::fmt;
 
@@ -84,7 +84,7 @@ impl BenchReport {
         }
     }
 
-    /// Returns the reason if no load got a single answer.
+    /// Returns the reason if no load got a single response.
     pub(super) fn nothing_answered(&self) -> Option<String> {
         if self.measurements.iter().any(|measured| measured.outcome.answered > 0) {
             return None;
@@ -100,7 +100,7 @@ const WIDE_COLUMNS: &[&str] = &["min", "mean", "p95", "answered", "seconds", "se
 const SERVER_COLUMNS: &[&str] = &["in server", "queue", "input", "infer", "output", "batch"];
 const ROWS_COLUMN: &str = "rows/s";
 
-/// Prints a table with remarks below it, or a document.
+/// Prints a table with notes below it, or a document.
 pub(super) fn print(format: OutputFormat, report: &BenchReport) -> Result<(), CliError> {
     if matches!(format, OutputFormat::Json | OutputFormat::Yaml) {
         return output::print_document(format, report);
@@ -183,7 +183,7 @@ fn wide_cells(outcome: &BenchResult) -> Vec<String> {
     cells
 }
 
-/// Returns errors and doubts about a measurement, which the table does not show.
+/// Returns errors and caveats about a measurement, which the table does not show.
 fn remarks(measured: &LoadResult) -> Vec<String> {
     let load = &measured.load;
     let outcome = &measured.outcome;

@@ -58,7 +58,7 @@ fn difference(native: &LocalScorer, python: &LocalScorer, row: Vec<Tensor>) -> O
         }
         (Err(_), Err(_)) => None,
         (Err(error), Ok(_)) => Some(format!("only the native engine refuses: {error}")),
-        // Its message may quote a logged row.
+        // Python's error may quote a logged row.
         (Ok(_), Err(_)) => Some("only Python refuses".to_owned()),
     }
 }

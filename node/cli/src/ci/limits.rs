@@ -1,4 +1,4 @@
-//! Limits for the quality of answers, such as `--min auc=0.8`.
+//! Limits for the quality of predictions, such as `--min auc=0.8`.
 
 use starling_domain::models::{OutputClasses, TensorSpec};
 use starling_engine::output_classes::of_output;
@@ -8,7 +8,7 @@ use starling_statistics::quality::{Metric, Task};
 
 use super::report::Check;
 
-/// A measure with the value that it must reach.
+/// A metric with the value that it must reach.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Limit {
     name: &'static str,
@@ -45,7 +45,7 @@ fn parse(text: &str, is_better_if_larger: bool) -> Result<Limit, String> {
 }
 
 impl Limit {
-    /// `refused` is the first row that the model did not answer.
+    /// `refused` is the first row that the model did not score.
     pub(super) fn check(&self, quality: &ScoreCollector, refused: Option<&str>) -> Check {
         let found = match refused {
             Some(first) => Err(format!("not all rows can be scored. The first: {first}")),
@@ -92,7 +92,7 @@ pub(super) fn measured_outputs(
         });
     }
     let score = match chosen {
-        // Of outputs that are equally likely, the first counts.
+        // If several outputs are equally plausible, the first is used.
         Err(ScoreError::Unclear(names)) => {
             outputs.iter().position(|output| Some(&output.name) == names.first())
         }
@@ -109,7 +109,8 @@ pub(super) fn measured_outputs(
     })
 }
 
-/// The classes of the columns of an output. For a picked element, they are the rest and its own.
+/// The classes of the columns of an output. For a picked element, these are "all others" and the element's
+/// own class.
 pub(super) fn score_classes(classes: &[OutputClasses], output: &TensorSpec) -> Vec<String> {
     let Some(known) = of_output(classes, &output.name) else { return Vec::new() };
     match known.picked_class() {

@@ -1,4 +1,4 @@
-//! `starling ci`: judges a model before it is pushed, without a node, and beside the version that answers now.
+//! `starling ci`: tests a model locally before it is pushed, and compares it with the live version.
 
 mod engines;
 mod finite;
@@ -47,13 +47,13 @@ use crate::push_from::{self, LocalCopy};
 use crate::run::open_model::{self, ClusterModelOptions};
 use crate::run::runtime_options;
 
-/// Name of the check that asks the live version and the new one the same.
+/// Name of the check that compares the predictions of the live version and the new one.
 const ANSWERS: &str = "answers";
 /// Name of the check that a rollout makes too.
 const SIGNATURE: &str = "signature";
-/// Most recorded requests that both versions are asked.
+/// Maximum number of logged requests that are replayed on both versions.
 const REQUESTS_MAX: usize = 10_000;
-/// Most different rows for measuring the speed.
+/// Maximum number of different rows for measuring the speed.
 const ROWS_TIMED_MAX: usize = 1_000;
 
 #[derive(Debug, Args)]
@@ -158,7 +158,7 @@ pub fn run(server: &str, args: CiArgs) -> Result<(), CliError> {
     crate::run::until_interrupted(judge(server, args))
 }
 
-/// Shows all checks, also if one of them cannot be made.
+/// Shows all checks, even if one of them cannot be made.
 async fn judge(server: &str, args: CiArgs) -> Result<(), CliError> {
     let model = Box::pin(push_from::local_model(args.model(), args.trust_code)).await?;
     let mut report = Report::new(&model.to_string());
@@ -166,7 +166,7 @@ async fn judge(server: &str, args: CiArgs) -> Result<(), CliError> {
     if let Err(error) = &checked {
         report.add(Check::failed("all checks", format!("the checks did not finish: {error}")));
     }
-    // The result is shown also if GitHub's files cannot be written.
+    // The result is shown even if GitHub's files cannot be written.
     let written = github::write_results(&report);
     match args.output {
         OutputFormat::Table | OutputFormat::Wide => output::print_broken(&report.lines())?,
@@ -270,7 +270,7 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
             tried = "its sample, or a made-up row; --labels, or --requests with --max-latency, gives it real rows";
         }
         let rows = timed_rows(&candidate, rows.as_ref(), logged.as_ref()).await?;
-        // A model may refuse a made-up row. That is no fault.
+        // A model may reject a synthetic row, which is not a failure.
         tokio::task::block_in_place(|| rows.into_iter().for_each(|row| drop(inspected.run(row))));
     }
     if let Some(failure) = finite.failure(tried) {
@@ -334,8 +334,8 @@ async fn logged_requests(
     }
 }
 
-/// Has a model answer the rows of a file. The columns to keep are none of its inputs, and stand before the answers.
-/// Returns the rows that could not be answered.
+/// Scores the rows of a file. The kept columns are not model inputs, and precede the predictions. Returns the
+/// rows that could not be scored.
 async fn score_file(
     model: Arc<dyn RowModel>,
     rows: &Path,
@@ -412,7 +412,7 @@ impl<'a> Rows<'a> {
         Some(Self { file: args.requests.as_deref()?, options })
     }
 
-    /// The truth is the first kept column.
+    /// The ground truth is the first kept column.
     fn labelled(args: &'a CiArgs) -> Option<Self> {
         let keep = [std::slice::from_ref(&args.label_column), &args.keep].concat();
         let options = MapOptions { maps: args.map.clone(), keep: Some(keep) };
@@ -434,7 +434,7 @@ async fn single_rows(
     logged.each_alone(Arc::clone(model) as _, rows_max).await
 }
 
-/// Returns single rows to measure with: made-up ones if there are no others.
+/// Returns single rows to measure with: synthetic ones if there are no others.
 async fn timed_rows(
     model: &Arc<LocalScorer>,
     rows: Option<&Rows<'_>>,

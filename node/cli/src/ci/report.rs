@@ -1,4 +1,4 @@
-//! The result of all checks: as lines for people, as a document for programs, and as Markdown for a summary.
+//! The result of all checks: as text, as a document for programs, and as Markdown for a summary.
 
 use serde::Serialize;
 
@@ -10,7 +10,7 @@ const SAID_CHARACTERS_MAX: usize = 4_000;
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
     model: String,
-    /// SHA-256 of what a push would send; empty if the model cannot be read.
+    /// SHA-256 of the artifact that a push would send; empty if the model cannot be read.
     pub digest: String,
     passed: bool,
     pub checks: Vec<Check>,
@@ -19,13 +19,13 @@ pub(super) struct Report {
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(super) struct Check {
     pub name: &'static str,
-    /// `None` if nothing was wanted.
+    /// `None` if the check has no requirement.
     pub passed: Option<bool>,
     pub value: Option<f64>,
     /// Short texts for a table.
     pub found: String,
     pub wanted: String,
-    /// A sentence or two.
+    /// An explanation of one or two sentences.
     pub says: String,
 }
 
@@ -78,7 +78,7 @@ impl Report {
         self.checks.iter().filter(|check| check.passed == Some(false)).count()
     }
 
-    /// Each check has a row, and below it what it says.
+    /// Each check has a row, with its explanation below.
     pub(super) fn lines(&self) -> Vec<String> {
         let row = |check: &Check| {
             [check.title(), check.result(), &check.found, &check.wanted].map(str::to_owned).to_vec()

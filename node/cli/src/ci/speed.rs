@@ -1,4 +1,4 @@
-//! Measures how long single rows take, in turns with the live version, so that a busy machine is slow for both.
+//! Measures single-row latency, alternating with the live version so that a busy machine slows both equally.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ const WARM_UP_RUNS: usize = 20;
 const RUNS_MAX: usize = 2_000;
 /// Slow models run less often.
 const TIME_MAX: Duration = Duration::from_secs(20);
-/// Parts of the whole, as [`Percent`] counts them.
+/// 100%, in the unit of [`Percent`].
 const WHOLE: u128 = 1_000_000;
 
 /// Times of the runs of one model, the shortest first. There is at least one.
@@ -57,7 +57,7 @@ fn measure(models: &[Arc<LocalScorer>], rows: &[Vec<Tensor>]) -> Result<Vec<Time
     let started = Instant::now();
     for (round, row) in rows.iter().cycle().take(WARM_UP_RUNS + RUNS_MAX).enumerate() {
         for turn in 0..models.len() {
-            // None always runs after the same other one.
+            // The order rotates, so that no model always runs in the same position.
             let place = (round + turn) % models.len();
             let row = row.clone();
             let at = Instant::now();
@@ -81,7 +81,7 @@ fn measure(models: &[Arc<LocalScorer>], rows: &[Vec<Tensor>]) -> Result<Vec<Time
 }
 
 impl Times {
-    /// Returns the time within which this share of the runs has ended, in hundredths.
+    /// Returns the latency at this percentile.
     fn within(&self, hundredths: usize) -> Duration {
         let place = (self.0.len() * hundredths).div_ceil(100).max(1) - 1;
         self.0.get(place).copied().unwrap_or_default()

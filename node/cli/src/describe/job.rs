@@ -12,7 +12,7 @@ use super::super::resource::resources;
 use super::super::{CliError, output};
 use super::plots;
 
-/// Most parts that are listed one by one.
+/// Maximum number of parts that are listed one by one.
 const PARTS_SHOWN: usize = 20;
 
 pub async fn describe(server: &str, name: String) -> Result<(), CliError> {
@@ -138,7 +138,7 @@ const STREAM_COLUMNS: &[&str] =
 fn stream_row((node, part): &(String, Partition)) -> Vec<String> {
     let stream = part.stream.clone().unwrap_or_default();
     let partitions: Vec<String> = stream.partitions.iter().map(ToString::to_string).collect();
-    // `part.why` is the reason why the last process ended. It says nothing about a process that works now.
+    // `part.why` is the reason why the last process ended. It does not apply to a running process.
     let reason = if part.on.is_none() { part.why.clone() } else { stream.why };
     vec![
         node.clone(),

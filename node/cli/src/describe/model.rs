@@ -1,4 +1,4 @@
-//! Describes a model: its inputs and outputs, an example request, how it went of late, and which nodes have or
+//! Describes a model: its inputs and outputs, an example request, its recent metrics, and which nodes have or
 //! lack its versions.
 
 use serde::Serialize;
@@ -23,7 +23,7 @@ use super::super::{CliError, captured_names, output_meaning};
 use super::example_request::{self, ExampleSource};
 use super::{plots, signals};
 
-/// The answer for programs, with `-o json`.
+/// The output of `-o json`.
 #[derive(Serialize)]
 struct Described<'a> {
     model: &'a Model,
@@ -287,14 +287,14 @@ fn facts(model: &Model, version: &Version) -> Vec<String> {
     facts
 }
 
-/// Says which engine runs this version of a tree model; `None` for all versions.
+/// Describes which engine runs this version of a tree model; `None` for all versions.
 fn engine_lines(model: &Model, only: Option<&Version>) -> Vec<String> {
     let versions = only.map_or(&model.versions[..], std::slice::from_ref);
     let trees = versions.iter().filter(|version| !version.engine.is_empty());
     trees.map(|version| format!("{}: {}", version.label, version.engine)).collect()
 }
 
-/// Says why this version is not batched and how to change that; `None` for all versions.
+/// Describes why this version is not batched and how to change that; `None` for all versions.
 fn batching_lines(model: &Model, only: Option<&Version>) -> Vec<String> {
     let versions = only.map_or(&model.versions[..], std::slice::from_ref);
     let unbatched = versions.iter().filter(|version| !version.batching_notice.is_empty());

@@ -1,4 +1,4 @@
-//! How something went in the last hour, as small plots of text.
+//! Text sparklines of the metrics of the last hour.
 
 use starling_api::client::connection::admin;
 use starling_control::alerts::Unit;
@@ -8,10 +8,10 @@ use starling_proto::admin::{SeriesRequest, SeriesResponse};
 use super::super::bars::bars;
 
 const SPAN_S: u64 = 3_600;
-/// Most characters of a plot.
+/// Maximum number of characters of a plot.
 const POINTS: u32 = 30;
 
-/// Returns nothing if the cluster does not say it, for example because its release is older.
+/// Returns nothing if the cluster does not report the series, for example because its release is older.
 pub(super) async fn fetch(server: &str, about: About) -> SeriesResponse {
     let about = Some(about);
     let request = SeriesRequest { about, span_s: SPAN_S, points: POINTS, ..SeriesRequest::default() };

@@ -1,4 +1,4 @@
-//! Lists the current signals of one thing.
+//! Lists the current signals (metrics) of one object.
 
 use starling_api::client::connection::Channel;
 use starling_proto::admin::admin_client::AdminClient;

@@ -38,7 +38,7 @@ use crate::{CliError, output};
 
 /// A wide table gets fewer bins for each column, down to this number, so that its summary fits into a resource.
 const BINS_MIN: usize = 4;
-/// Room for the note about the columns that do not fit.
+/// Space reserved for the note about the columns that do not fit.
 const NOTE_BYTES: usize = 1_024;
 
 /// Options for reading the table, as `starling run` has them.
@@ -197,12 +197,12 @@ async fn version_header(server: &str, model: &str, version: &str) -> Result<Head
     }
 }
 
-/// A missing integer counts as a missing value, and does not cost the other columns their row.
+/// A missing integer counts as a missing value, and its row still counts for the other columns.
 fn with_gaps(input: ColumnSpec) -> ColumnSpec {
     ColumnSpec { takes_gaps: input.element != Element::Bool, ..input }
 }
 
-/// Only the categories show whether a cell such as `NA` was a gap when the model was trained.
+/// Only the categories show whether a cell such as `NA` was a missing value when the model was trained.
 async fn add_categories(
     server: &str,
     version: ModelSampleRequest,
@@ -232,7 +232,7 @@ async fn add_categories(
     Ok(())
 }
 
-/// Says which columns are compared by measurements. The others are numbers or categories.
+/// Reports which columns are compared by measurements. The others are numbers or categories.
 fn remark_on_kinds(reference: &DriftReference) {
     for (kind, words) in [
         (ColumnKind::Text, "free text (--categorical compares the values themselves)"),
@@ -323,7 +323,7 @@ fn display_name(table: &str) -> String {
     path.rsplit(['/', '@']).next().unwrap_or_default().chars().take(200).collect()
 }
 
-/// Decide which values a reference names.
+/// Rules for which values a reference stores by name.
 struct NamingRules<'a> {
     /// With the categories that the model knows.
     inputs: &'a [ColumnSpec],

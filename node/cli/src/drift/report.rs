@@ -7,7 +7,7 @@ use starling_rows::mapping::plan::listed;
 use crate::report_options::{ReportFormat, ReportPeriods, print_csv};
 use crate::{CliError, output};
 
-/// Most drifted columns that the table names for one period.
+/// Maximum number of drifted columns that the table names for one period.
 const NAMED_MAX: usize = 5;
 
 pub(super) fn show(

@@ -20,7 +20,7 @@ use crate::output;
 
 const ITEMS_PER_REQUEST: usize = 2_000;
 const REQUESTS_AT_ONCE: usize = 4;
-/// Most items with a problem that are shown. All are counted.
+/// Maximum number of items with a problem that are shown. All are counted.
 const PROBLEMS_SHOWN_MAX: u64 = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -111,7 +111,8 @@ pub async fn run(server: &str, args: ImportArgs) -> Result<(), CliError> {
         // A batch is read only when it is sent, because the file may be larger than memory.
         let batch = next_batch(&mut items, &mut summary).await;
         let keys = batch.as_ref().ok().map(Batch::keys).filter(|keys| !keys.is_empty());
-        // A correction must arrive after the label that it replaces. After the last batch, all answers are awaited.
+        // A correction must arrive after the label that it replaces. After the last batch, all responses are
+        // awaited.
         let must_wait = |sent: &VecDeque<HashSet<String>>| match &keys {
             Some(keys) => sent.len() >= REQUESTS_AT_ONCE || sent.iter().any(|sent| !sent.is_disjoint(keys)),
             None => true,

@@ -93,7 +93,7 @@ impl Items {
         }
     }
 
-    /// The number of lines that are no rows of the table, and the description of the first.
+    /// The number of lines that are not rows of the table, and the description of the first.
     pub(super) fn unreadable(&self) -> Option<(u64, String)> {
         match self {
             Self::Json(_) => None,

@@ -1,4 +1,4 @@
-//! `starling feedback`: records what became known about predictions.
+//! `starling feedback`: sends ground truth or rewards for predictions.
 
 mod import;
 pub(crate) mod items;

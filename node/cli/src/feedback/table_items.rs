@@ -152,7 +152,7 @@ fn as_in_json(field: &'static str, value: Value) -> (&'static str, Value) {
             .map(Value::from),
         "row" => number.filter(|number| number.fract() == 0.0).map(|number| Value::from(number as i64)),
         "observed_at" => in_utc(&text).map(Value::from),
-        // A column of whole numbers with gaps is often stored as floats.
+        // A column of integers with missing values is often stored as floats.
         _ if value.is_number() => number_text(&text).map(Value::from),
         _ => None,
     };

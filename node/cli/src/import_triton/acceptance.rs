@@ -1,5 +1,4 @@
-//! Finds what the cluster would refuse before anything is sent: the model's name, its settings, and files
-//! that are not ONNX.
+//! Checks a model before it is uploaded: the model's name, its settings, and whether its files are ONNX.
 
 use starling_api::version_settings;
 use starling_domain::ModelName;

@@ -1,4 +1,4 @@
-//! Maps a model's `config.pbtxt` to Starling's settings, with a remark about everything that has no
+//! Maps a model's `config.pbtxt` to Starling's settings, with a note about everything that has no
 //! counterpart. Pure.
 
 use starling_proto::admin::{BatchingSettings, DeviceKind, VersionSettings};
@@ -92,7 +92,7 @@ struct Mapping {
     groups: Vec<DeviceKind>,
     allows_timeouts: bool,
     remarks: Vec<ImportNote>,
-    /// Index of the first remark about the message that is being read.
+    /// Index of the first note about the message that is being read.
     remarks_of_message: usize,
 }
 
@@ -287,7 +287,7 @@ impl Mapping {
         Ok(())
     }
 
-    /// Starling reads names, types and shapes from the model itself. All other fields get a remark.
+    /// Starling reads names, types and shapes from the model itself. All other fields get a note.
     fn tensor(&mut self, tensor: &TextField) {
         self.remarks_of_message = self.remarks.len();
         let name = tensor.value.fields().iter().find(|field| field.name == "name");
@@ -312,7 +312,7 @@ impl Mapping {
         }
     }
 
-    /// Adds a remark if the order of the outputs changes, because clients may take outputs by position.
+    /// Adds a note if the order of the outputs changes, because clients may take outputs by position.
     fn order_of_outputs(&mut self, fields: &[TextField]) {
         let name = |output: &TextField| {
             output.value.fields().iter().find(|field| field.name == "name").and_then(text)
@@ -342,7 +342,7 @@ impl Mapping {
         Ok(())
     }
 
-    /// Adds a remark. If several elements of a list have the same problem, only the first gets one.
+    /// Adds a note. If several elements of a list have the same problem, only the first gets one.
     fn remark(&mut self, at: &TextField, field: &str, text: &str) {
         let of_message = self.remarks.get(self.remarks_of_message..).unwrap_or_default();
         if !of_message.iter().any(|remark| remark.field == field && remark.text == text) {

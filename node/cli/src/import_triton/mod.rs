@@ -142,7 +142,7 @@ fn warn(candidate: &Candidate, plan: &ImportPlan) -> usize {
 }
 
 /// Warns of versions that would get other numbers in a cluster without the model. Only for dry runs, which do
-/// not ask the cluster.
+/// not contact the cluster.
 fn warn_of_numbers(candidate: &Candidate, plan: &ImportPlan) -> usize {
     let numbered = (1..).zip(&plan.versions);
     numbered.map(|(ordinal, version)| warn_of_number(&candidate.name, version.number, ordinal)).sum()

@@ -38,7 +38,7 @@ pub struct VersionFolder {
     pub file: PathBuf,
 }
 
-/// Reads every folder, in order of their names. Ignores files beside them.
+/// Reads every folder, in order of their names. Ignores files next to them.
 pub fn read(folder: &Path) -> Result<Vec<Candidate>, CliError> {
     let mut folders: Vec<PathBuf> = entries(folder).map_err(CliError::Local)?;
     folders.retain(|path| path.is_dir() && !name_of(path).starts_with('.'));

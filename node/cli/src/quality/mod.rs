@@ -177,7 +177,7 @@ fn versions(versions: &[QualityGroup], names: &[&str]) -> Vec<String> {
         rows.insert(3, row("measured", &|version| HumanCount(version.measured).to_string()));
     }
     rows.extend(names.iter().map(|name| row(name, &|version| estimate(find(version, name)))));
-    // Labels of versions are case-sensitive, so they stand in a row and not in the upper-case header.
+    // Labels of versions are case-sensitive, so they are printed in a row and not in the upper-case header.
     let mut lines = output::table_lines(&vec![""; versions.len() + 1], rows).split_off(1);
     for version in versions {
         lines.extend(reasons(&version.version, &version.metrics));

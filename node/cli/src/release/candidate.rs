@@ -47,7 +47,7 @@ impl InheritedFiles {
         self.options.as_ref().is_some_and(|options| options.has(key))
     }
 
-    /// The node cannot tell inherited facts from flags.
+    /// The node cannot distinguish inherited options from flags, so the error gets a hint here.
     fn named_in(&self, error: CliError) -> CliError {
         let (what, flag) = match (self.has(OptionKey::Columns), &self.sample) {
             (true, _) => ("columns", "--columns"),
@@ -140,7 +140,7 @@ impl Candidate {
         Ok(Self { artifact, settings, inspected, inherited, lacks_sample, copy, _folder: folder })
     }
 
-    /// Whether the version would answer the same, and has the same settings.
+    /// Whether the version would predict the same, and has the same settings.
     pub(super) fn is(&self, version: &Version) -> bool {
         (version.sha256 == self.artifact.sha256 || self.inspected.same_versions.contains(&version.label))
             && version_settings::are_same(&version.settings.unwrap_or_default(), &self.settings)
@@ -184,7 +184,7 @@ impl Maker<'_> {
         Ok((files, InheritedFiles { sample, options: options.transpose().map_err(local)?.flatten() }))
     }
 
-    /// Takes out the facts about the live version's file that do not hold for the new one.
+    /// Removes the inherited options that do not apply to the new file.
     async fn confirmed(
         &self,
         offered: InheritedFiles,

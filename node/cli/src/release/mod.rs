@@ -26,7 +26,7 @@ use super::output::ProgressFormat;
 use super::wait_ready::wait_until_ready;
 use super::{CliError, apply, duration, model, monitor, output, push_from, rollout};
 
-/// Stands for the label that the cluster will choose.
+/// Placeholder for the label that the cluster will choose.
 const NEW: &str = "new";
 /// A release starts over if another run has taken its label or changed the live version.
 const TRIES_MAX: usize = 3;
@@ -144,7 +144,8 @@ impl Known {
         self.same(candidate).find(|version| label.is_none_or(|label| label == version.label))
     }
 
-    /// Says why this model needs `--again`. Other settings are a new try after a gate's refusal, but not after a person's.
+    /// Returns the reason why this model needs `--again`. Changed settings count as a new attempt after a
+    /// rollback by a gate, but not after one by a user.
     fn refusal(&self, candidate: &Candidate) -> Option<String> {
         let by_person =
             self.model.versions.iter().rev().filter(|it| candidate.inspected.taken_back.contains(&it.label));
@@ -203,7 +204,7 @@ pub async fn run(server: &str, args: ReleaseArgs) -> Result<(), CliError> {
     .await
 }
 
-/// The default is that of a dry run.
+/// The default value describes a dry run.
 #[derive(Default)]
 struct Begun {
     label: Option<String>,
@@ -211,7 +212,7 @@ struct Begun {
     rollout: Option<String>,
 }
 
-/// Also an unchanged model renews its drift reference.
+/// The drift reference is renewed even if the model is unchanged.
 async fn monitored(
     server: &str,
     args: &ReleaseArgs,
@@ -373,7 +374,8 @@ fn unloaded_line(known: &Known, candidate: &Candidate, live: &str) -> Option<Str
     })
 }
 
-/// Has the node make the checks of the start, before anything is pushed. Returns the warnings that it has printed.
+/// Runs the rollout's start checks on the node, before anything is pushed. Returns the warnings that it has
+/// printed.
 async fn check(
     server: &str,
     name: &str,

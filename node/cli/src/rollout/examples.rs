@@ -1,4 +1,4 @@
-//! `starling rollout examples`: shows requests of all nodes for which a shadow's answer differed.
+//! `starling rollout examples`: shows requests of all nodes for which a shadow's response differed.
 
 use clap::Args;
 use starling_api::client::connection::admin;
@@ -39,7 +39,7 @@ pub struct ExamplesArgs {
     output: OutputFormat,
 }
 
-/// Prints the examples, newest first. Names nodes that do not answer on stderr.
+/// Prints the examples, newest first. Names nodes that do not respond on stderr.
 pub async fn run(server: &str, args: ExamplesArgs) -> Result<(), CliError> {
     let ExamplesArgs { name, version, limit, output } = args;
     let asked = ShadowExamplesRequest { name, version, limit, node_id: 0, all_nodes: true };

@@ -1,4 +1,4 @@
-//! Shows what gates saw over time, a line for each.
+//! Shows the values of gates over time, with one line for each gate.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 /// Length of a plot.
 const CELLS: usize = 24;
 
-/// Returns nothing if the node does not know what the gates saw.
+/// Returns nothing if the node has no history of the gates.
 pub(super) async fn fetch(server: &str, name: &str, stale: bool, limit: Duration) -> Vec<String> {
     let request = GateHistoryRequest { name: name.to_owned(), stale };
     let answer =

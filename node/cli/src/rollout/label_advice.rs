@@ -67,7 +67,7 @@ fn line(gate: &RolloutGate, stable: &QualityGroup, label: &str) -> Option<String
     let alpha = Alpha::new(f64::from(gate.alpha_ppm) / 1e6).ok()?;
     let needed = labels_needed(standard_error_of(low, high), stable.measured, margin, alpha);
     let needed = needed.max(100).saturating_add(99) / 100 * 100;
-    // The margin that can be proven shrinks with the root of the labels.
+    // The margin that can be proven shrinks with the square root of the number of labels.
     let provable = |labels: u64| rounded_up(margin * (needed as f64 / labels.max(1) as f64).sqrt());
     let setting = if needed > QUALITY_LABELS_MAX {
         format!(

@@ -1,4 +1,4 @@
-//! `starling rollout drop-learning`: forgets the rewards for decisions in a time window.
+//! `starling rollout drop-learning`: discards the rewards for predictions in a time window.
 
 use clap::Args;
 use starling_api::client::connection::{new_request_id, rollouts};

@@ -1,4 +1,4 @@
-//! `starling rollout`: starts, watches and steers rollouts.
+//! `starling rollout`: starts, watches and controls rollouts.
 
 mod dry_run;
 mod examples;
@@ -25,7 +25,7 @@ pub(super) use words::outcome_name;
 use super::output::{self, OutputFormat};
 use super::{CliError, get};
 
-/// The commands that people need first.
+/// The commands that users need first.
 pub const EXAMPLES: &str = "\
 Examples:
   starling rollout start -f digits-v2.yaml

@@ -1,5 +1,5 @@
-//! `starling rollout status`: prints the state once, or waits until the rollout is over or needs a person.
-//! The exit code is meant for pipelines.
+//! `starling rollout status`: prints the state once, or waits until the rollout is over or needs a user's
+//! decision. The exit code is meant for pipelines.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ use super::{gate_lines, view, words};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Longer than a node waits for the leader.
 const ANSWER_LIMIT: Duration = Duration::from_secs(15);
-/// Even after a short wait there is time for an answer.
+/// Minimum timeout for a response, even if little of the wait is left.
 const ANSWER_LIMIT_MIN: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
@@ -44,7 +44,7 @@ pub struct RolloutStatusArgs {
     stale: bool,
 }
 
-/// Prints the state once, for people.
+/// Prints the state once, as text.
 pub(super) async fn show(server: &str, name: String) -> Result<(), CliError> {
     let args = RolloutStatusArgs { name, output: OutputFormat::Table, wait: false, timeout: 0, stale: false };
     print(server, &ask(server, &args, ANSWER_LIMIT).await?, &args, ANSWER_LIMIT).await
@@ -106,7 +106,7 @@ async fn poll(
     }
 }
 
-/// Time for one answer. That of a command that waits ends with the wait.
+/// Timeout for one response. If the command waits, the remaining wait limits it.
 fn answer_limit(waits: bool, left: Duration) -> Duration {
     if waits { left.clamp(ANSWER_LIMIT_MIN, ANSWER_LIMIT) } else { ANSWER_LIMIT }
 }

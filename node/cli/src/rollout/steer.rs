@@ -1,4 +1,4 @@
-//! Commands by which people decide about an existing rollout.
+//! Commands that control an existing rollout, such as pause, promote and abort.
 
 use clap::{Args, Subcommand};
 use starling_api::client::connection::{admin, new_request_id, rollouts};
@@ -75,7 +75,7 @@ fn request_for(name: &str) -> RolloutRequest {
     RolloutRequest { name: name.to_owned(), request_id: new_request_id(), ..RolloutRequest::default() }
 }
 
-/// Says which versions the call waits for, if it takes a while.
+/// Prints which versions the call waits for, if it takes a while.
 async fn steer<T>(server: &str, name: &str, call: impl Future<Output = T>) -> T {
     let model = async {
         let request = GetRolloutRequest { name: name.to_owned(), stale: true };

@@ -140,12 +140,12 @@ fn version_lines(versions: &[RolloutVersion]) -> Vec<String> {
     output::table_lines(&names, versions.iter().map(row).collect())
 }
 
-/// Returns one line for each gate. The leader has worded it.
+/// Returns one line for each gate. The text comes from the leader.
 pub(super) fn gate_lines(gates: &[RolloutGateReport]) -> Vec<String> {
     gates.iter().map(|report| format!("  {}", report.says)).collect()
 }
 
-/// Describes the next step. The lines of `gates`, which are shown beside it, are not repeated.
+/// Describes the next step. The lines of `gates`, which are shown next to it, are not repeated.
 pub(super) fn next_lines(next: &RolloutNextStep, gates: &[RolloutGateReport]) -> Vec<String> {
     let mut lines = vec![format!("next: {}", next.what)];
     lines.extend(waits_for(next, gates).iter().map(|what| format!("  waits for {what}")));
@@ -195,7 +195,7 @@ fn errors(version: &RolloutVersion) -> String {
     format!("{} ({})", version.errors, words::rate(rate))
 }
 
-/// Returns the latency of copies, next to that of the live answers to the same requests.
+/// Returns the latency of mirrored requests, next to that of the live responses to the same requests.
 fn copies_latency(version: &RolloutVersion) -> Option<String> {
     let copies = version.copies?;
     Some(format!("{} (live {})", micros(copies.latency_p99_us?), micros(copies.live_latency_p99_us?)))

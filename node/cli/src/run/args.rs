@@ -179,13 +179,13 @@ impl RunArgs {
         self.from.iter().any(|from| starling_rows::stream::is_topic(from))
     }
 
-    /// Whether lines are answered as they arrive.
+    /// Whether lines are scored as they arrive.
     pub(super) fn is_of_lines(&self) -> bool {
         let is_piped = self.from == ["-"] && self.to.as_deref() == Some("-");
         is_piped && self.is_plain() && matches!(self.format, Some(Format::Ndjson))
     }
 
-    /// Whether each row is answered on its own.
+    /// Whether each row is scored on its own.
     pub(super) fn is_plain(&self) -> bool {
         let is_whole = self.r#where.is_none() && self.query.is_none() && self.limit.is_none();
         !self.dry_run && is_whole && self.factors.top.is_none()

@@ -1,4 +1,4 @@
-//! `starling run --factors`: adds to each prediction the inputs that moved it most.
+//! `starling run --factors`: adds to each prediction its largest SHAP values.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -42,7 +42,7 @@ pub struct FactorArgs {
 
 /// The settings and the background data with which rows are explained.
 pub struct FactorPlan {
-    /// Most inputs that are named.
+    /// Maximum number of inputs that are named.
     top: usize,
     /// Label of the version whose background this is; `None` for a file.
     pub version: Option<String>,
@@ -122,7 +122,7 @@ impl ExplainedModel {
         let rows = match background {
             BackgroundRows::Stored(rows) => rows,
             BackgroundRows::File(file) => {
-                // A model that takes one row at a time has a background of several all the same.
+                // The background data has several rows even if the model takes one at a time.
                 let any_rows = |input: &ColumnSpec| match input.shape[..] {
                     [1, ref inner @ ..] => ColumnSpec { shape: [&[-1], inner].concat(), ..input.clone() },
                     _ => input.clone(),
@@ -172,7 +172,7 @@ fn columns(explained: Result<&RowFactors, &str>, top: usize) -> Vec<Tensor> {
     let row = explained.unwrap_or(&none);
     let mut columns = Vec::new();
     for place in 1..=top {
-        // Where no further input has moved the prediction, the name is empty.
+        // Where no further input contributes to the prediction, the name is empty.
         let factor = row.factors.get(place - 1).cloned().unwrap_or_default();
         columns.push(text(&format!("factor_{place}"), &factor.input));
         columns.push(number(&format!("factor_{place}_value"), factor.value));

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf, absolute};
 
 use sha2::{Digest, Sha256};
 
-/// Number of bytes that a name has of the hash of the file's path.
+/// Number of bytes of the file path's hash that a name includes.
 const BYTES: usize = 4;
 
 pub(super) struct GroupNames {
@@ -14,7 +14,7 @@ pub(super) struct GroupNames {
     pub now: String,
 }
 
-/// `is_file` says that `model` is a path, and not the name of a model in the cluster.
+/// `is_file` indicates that `model` is a path, and not the name of a model in the cluster.
 pub(super) fn names(model: &str, is_file: bool, from: &str, to: &str) -> GroupNames {
     let path = Path::new(model);
     let stem = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();

@@ -8,10 +8,10 @@ use tokio::sync::mpsc;
 
 use crate::{CliError, output};
 
-/// Most lines that are answered together.
+/// Maximum number of lines that are scored together.
 const LINES_AT_ONCE: usize = 1_000;
 
-/// Answers JSON objects, one on each line, as they arrive. Reports lines that cannot be answered, and leaves
+/// Scores JSON objects, one on each line, as they arrive. Reports lines that cannot be scored, and leaves
 /// them out.
 pub(super) async fn answer_lines(mut answers: StreamScorer) -> Result<(), CliError> {
     let (sender, mut lines) = mpsc::channel(LINES_AT_ONCE);

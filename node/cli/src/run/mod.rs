@@ -45,7 +45,7 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
                 "--on-cluster needs a deployed model; push the steps first".to_owned(),
             ));
         }
-        // The predictor names the model.
+        // The last step, which is the predictor, gives the model its name.
         args.model = last.clone();
         args.other_files = earlier.to_vec();
     }

@@ -14,7 +14,7 @@ use super::super::resource::resources;
 use super::super::{CliError, job, output};
 use super::RunArgs;
 
-/// Most jobs whose names differ only in their number.
+/// Maximum number of jobs whose names differ only in their number.
 const ALIKE_MAX: u32 = 100;
 
 pub(super) async fn run(server: &str, args: RunArgs) -> Result<(), CliError> {

@@ -15,14 +15,14 @@ use starling_worker::scoring::pipeline::threads;
 use crate::artifact::LocalArtifact;
 use crate::{CliError, nested_model, output, pull};
 
-/// Says how to get a model that is no file from the cluster.
+/// Options for downloading a model from the cluster.
 pub struct ClusterModelOptions<'a> {
     pub server: &'a str,
     /// Label or ordinal; empty for the version with the most traffic.
     pub version: &'a str,
-    /// Whether the model may run here if it is code.
+    /// Whether the model may run here if it contains code.
     pub trusts_code: bool,
-    /// Most rows in one call, in the place of the version's setting. It also applies to a file.
+    /// Maximum number of rows in one call, instead of the version's setting. It also applies to a file.
     pub max_batch: Option<u32>,
 }
 
@@ -62,7 +62,7 @@ pub async fn load(file: ModelFile, options: EngineOptions) -> Result<LocalScorer
     Ok(scorer)
 }
 
-/// Downloads a version of the cluster, also if a file here is called like the model.
+/// Downloads a version of the cluster, even if a file here is named like the model.
 pub async fn download(
     model: &str,
     cluster: ClusterModelOptions<'_>,
@@ -93,7 +93,7 @@ pub async fn download(
     load(file, options).await
 }
 
-/// The looked-up inputs of a deployed model. Empty if the cluster does not say.
+/// The looked-up inputs of a deployed model. Empty if the cluster does not report them.
 pub(crate) async fn looked_up_inputs(server: &str, model: &str) -> LookedUpColumns {
     let Ok(mut client) = admin(server).await else { return LookedUpColumns::default() };
     let schema =

@@ -6,7 +6,7 @@ use std::time::Duration;
 use indicatif::{HumanCount, ProgressBar, ProgressStyle};
 use starling_rows::quarantine::Quarantine;
 
-/// Length of the progress bar. It cannot count rows, because files tell only which share of them was read.
+/// Length of the progress bar. It cannot count rows, because files report only which share of them was read.
 const STEPS: u64 = 10_000;
 
 pub(super) struct RunProgress {

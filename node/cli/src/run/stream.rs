@@ -49,7 +49,7 @@ pub(super) async fn answers(server: &str, args: &RunArgs) -> Result<StreamScorer
     })
 }
 
-/// Runs until Ctrl-C. Messages that were answered by then are neither lost nor answered again.
+/// Runs until Ctrl-C. Messages that were scored by then are neither lost nor scored again.
 pub(super) async fn stream_here(server: &str, args: RunArgs) -> Result<(), CliError> {
     let from = args.from.first().cloned().unwrap_or_default();
     let to = args.to.clone().unwrap_or_default();

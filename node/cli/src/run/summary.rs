@@ -1,4 +1,4 @@
-//! Prints the result of a run, and the answers of a dry run.
+//! Prints the result of a run, and the predictions of a dry run.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use starling_rows::source::{RecordBatch, Source};
 
 use super::super::{CliError, output};
 
-/// Prints to stderr, because stdout may hold the answers.
+/// Prints to stderr, because stdout may hold the predictions.
 pub(super) fn print(rows: u64, took: Duration, fed: &str, quarantine: &Quarantine) -> Result<(), CliError> {
     let per_second = HumanCount((rows as f64 / took.as_secs_f64().max(0.001)) as u64);
     let took = if took < Duration::from_secs(60) {
@@ -39,7 +39,7 @@ pub(super) fn print(rows: u64, took: Duration, fed: &str, quarantine: &Quarantin
     Ok(())
 }
 
-/// Prints which columns feed which inputs, then some answers.
+/// Prints which columns feed which inputs, then some predictions.
 pub(super) async fn dry_run(source: Source, scorer: RowScorer, threads: usize) -> Result<(), CliError> {
     let inputs = scorer.model.inputs().iter().zip(&scorer.mapping.feeds);
     let rows = inputs.map(|(input, feed)| {

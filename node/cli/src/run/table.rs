@@ -23,7 +23,7 @@ use super::{lines, open_model, summary};
 use crate::compare;
 use crate::{CliError, output};
 
-/// Most rows that a dry run scores and shows.
+/// Maximum number of rows that a dry run scores and shows.
 const ROWS_SHOWN: usize = 5;
 
 pub(super) async fn run_to_the_end(
@@ -119,7 +119,7 @@ pub(super) async fn run_to_the_end(
     let Answers { sink, progress, rows, .. } = answers;
     progress.finish();
     if let Err(error) = outcome {
-        // The reasons help the user even if there are no answers.
+        // The reasons help the user even if there are no predictions.
         let kept = quarantine.finish().ok().flatten();
         return Err(match (CliError::from(error), kept) {
             (CliError::No(reason), Some(path)) => CliError::No(format!(
@@ -169,7 +169,7 @@ fn warn(warning: &str) {
     output::remark(&format!("warning: {warning}"));
 }
 
-/// Refuses answers and bad rows that would replace one of these files.
+/// Refuses predictions and bad rows that would replace one of these files.
 async fn require_apart(
     read: &[String],
     target: Option<&SinkTarget>,
@@ -224,8 +224,8 @@ pub(super) fn quarantine(args: &RunArgs, target: Option<&SinkTarget>) -> Result<
     Ok(Quarantine::new(path, args.max_errors))
 }
 
-/// Returns a path such as `scores.parquet.bad-rows.ndjson`. If the answers are a folder or one of its partitions, the file
-/// stands beside that folder, because its readers would take it for rows.
+/// Returns a path such as `scores.parquet.bad-rows.ndjson`. If the predictions are a folder or one of its
+/// partitions, the file is written next to that folder, because its readers would take it for rows.
 fn beside(answers: &Path) -> PathBuf {
     let is_partition =
         |path: &Path| path.file_name().is_some_and(|name| name.as_encoded_bytes().contains(&b'='));
@@ -240,7 +240,7 @@ fn beside(answers: &Path) -> PathBuf {
     root.with_file_name(name)
 }
 
-/// Opens the output with the first answers, because they determine its columns.
+/// Opens the output with the first predictions, because they determine its columns.
 struct Answers {
     target: SinkTarget,
     /// Number of columns that come from the input.

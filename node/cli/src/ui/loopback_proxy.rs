@@ -1,5 +1,5 @@
-//! A door on loopback to the pages of a node whose certificate browsers distrust. It lets one browser in, and
-//! passes its requests on under TLS, with the token of the user.
+//! Local proxy for a web UI with a private certificate. It admits one browser, and forwards its requests over
+//! TLS with the user's token.
 
 use std::convert::Infallible;
 use std::io;
@@ -34,11 +34,11 @@ pub struct LoopbackProxy {
     way: Upstream,
 }
 
-/// Decides who may pass. Other people and programs of this machine can reach the port too.
+/// Authenticates requests. Other users and programs of this machine can reach the port too.
 struct AccessGuard {
-    /// HOST:PORT in the address of the door. Other names may lead here from pages of other sites.
+    /// HOST:PORT of the proxy. Requests with other host names may come from pages of other sites.
     host: String,
-    /// Path that lets the first browser in.
+    /// One-time path that signs in the first browser.
     first_path: String,
     is_used: AtomicBool,
     /// `NAME=VALUE` of the cookie that this browser gets.
@@ -48,9 +48,9 @@ struct AccessGuard {
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     Passes,
-    /// To the pages, with the cookie.
+    /// Redirect to the web UI, and set the cookie.
     Enters,
-    /// To the pages.
+    /// Redirect to the web UI.
     Returns,
     Refused(&'static str),
 }
@@ -64,7 +64,7 @@ struct Upstream {
 }
 
 impl LoopbackProxy {
-    /// `at` is HOST:PORT of the node's pages.
+    /// `at` is HOST:PORT of the node's web UI.
     pub async fn open(at: String, credentials: &UserAuth) -> Result<Self, CliError> {
         let invalid = |problem: &dyn std::fmt::Display| CliError::Local(format!("{at}: {problem}"));
         let host = at.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']']).to_owned();
@@ -86,7 +86,7 @@ impl LoopbackProxy {
         format!("http://{}{}", self.keeper.host, self.keeper.first_path)
     }
 
-    /// Serves without end.
+    /// Serves indefinitely.
     pub async fn serve(self) -> Result<(), CliError> {
         loop {
             let accepted = self.listener.accept().await;

@@ -33,7 +33,7 @@ pub(crate) enum Field {
 }
 
 impl Field {
-    /// Describes the type in words, for messages and the configuration reference.
+    /// Describes the type, for messages and the configuration reference.
     pub(crate) fn describe(&self) -> String {
         match self {
             Self::Text(_) | Self::OptionalText(_) => "text".into(),
@@ -55,7 +55,7 @@ impl Field {
         matches!(self, Self::List(_) | Self::Map(_))
     }
 
-    /// Reads the text of an environment variable or a flag. An error says what was expected.
+    /// Reads the text of an environment variable or a flag. An error explains what was expected.
     pub(crate) fn set_text(&self, settings: &mut Settings, text: &str) -> Result<(), String> {
         match self {
             Self::Text(place) => *place(settings) = text.to_owned(),

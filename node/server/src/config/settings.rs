@@ -63,7 +63,7 @@ pub struct Settings {
     pub cuda_tf32: bool,
     pub custom_op_libraries: Vec<String>,
     pub preload_libraries: Vec<String>,
-    /// `None` to use the usual one on loopback, and none elsewhere.
+    /// `None` to use the default interpreter on loopback, and none elsewhere.
     pub python: Option<PathBuf>,
     pub python_packages: String,
     pub python_env: Vec<String>,

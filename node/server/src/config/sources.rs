@@ -73,8 +73,8 @@ pub fn resolve(given: &RawSettings) -> Result<Settings, ConfigError> {
     Ok(settings)
 }
 
-/// Default of `max_request_bytes_in_flight`: an eighth of the memory. Answers get the same amount, and models
-/// need the rest.
+/// Default of `max_request_bytes_in_flight`: an eighth of the memory. Responses get the same amount, and
+/// models need the rest.
 fn room_for_requests(memory_bytes: Option<u64>) -> u64 {
     memory_bytes.map_or(REQUESTS_BYTES_MAX, |bytes| (bytes / 8).clamp(REQUESTS_BYTES_MIN, REQUESTS_BYTES_MAX))
 }

@@ -27,7 +27,7 @@ use crate::config::Settings;
 use crate::servers::{Peer, PortEntry, RequestBody, ResponseBudget, SentBody, UnreadBody, UnsentResponses};
 use crate::telemetry::Metrics;
 
-/// Largest head of a request, with room for cookies and tokens.
+/// Maximum size of a request's headers, enough for cookies and tokens.
 const HEADER_BYTES_MAX: u32 = 64 * 1024;
 /// Bytes of request bodies that may be in transit for each stream and each connection.
 const WINDOW_BYTES: u32 = 1024 * 1024;
@@ -64,7 +64,7 @@ pub(super) struct AcceptedConnection {
     pub(super) permit: ConnectionPermit,
 }
 
-/// One of the connections that a port may have. Dropping it makes room for another.
+/// A permit for one connection to a port. Dropping it releases the permit.
 pub(super) struct ConnectionPermit {
     connections: IntGauge,
     _permit: OwnedSemaphorePermit,
@@ -122,7 +122,7 @@ impl Port {
 fn builder(wire: HttpVersions, settings: &Settings) -> Builder<TokioExecutor> {
     let streams = u32::try_from(settings.max_concurrent_streams).unwrap_or(u32::MAX);
     let mut builder = Builder::new(TokioExecutor::new());
-    // [`super::idle_reaper`] closes connections with slow heads.
+    // [`super::idle_reaper`] closes connections that send their headers too slowly.
     builder.http1().header_read_timeout(None);
     // Pings of clients are answered at any rate, without ENHANCE_YOUR_CALM.
     builder
@@ -133,7 +133,7 @@ fn builder(wire: HttpVersions, settings: &Settings) -> Builder<TokioExecutor> {
         .timer(TokioTimer::new())
         .max_concurrent_streams(streams)
         // A client may cancel all calls of a connection together, for example when their deadlines pass. By
-        // default, 20 cancelled calls that have not begun would close the connection for its other users.
+        // default, 20 cancelled calls that have not started would close the connection for its other users.
         .max_pending_accept_reset_streams(streams as usize)
         // This limit counts, for the life of the connection, the frames that arrive for requests that were
         // refused early.
@@ -185,7 +185,7 @@ impl ConnectionState {
     }
 }
 
-/// Waits for the first bytes of the client. A connection that stays silent for longer than the head of a
+/// Waits for the first bytes of the client. A connection that stays idle for longer than the head of a
 /// request may take is closed, since it uses up one of the port's connections.
 async fn begins(stream: &tokio::net::TcpStream, link: &ConnectionState, end: &CancellationToken) -> bool {
     let patience = link.port.patience.slow_head;

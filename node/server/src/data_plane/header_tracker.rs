@@ -1,6 +1,6 @@
 //! Detects whether a connection is receiving the head of an HTTP/1.1 request. hyper has a single time limit
 //! for slow heads and for connections that are idle between two requests. To limit only slow heads, each
-//! connection notes when it reads and when it answers.
+//! connection notes when it reads and when it responds.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
@@ -25,7 +25,7 @@ impl HeaderTracker {
         self.is_http2.load(Relaxed)
     }
 
-    /// Number of the head that has begun and is not complete; `None` if there is no such head.
+    /// Number of the head that has started and is not complete; `None` if there is no such head.
     pub(super) fn awaited(&self) -> Option<u64> {
         let is_awaited = !self.is_http2.load(Relaxed)
             && !self.is_answering.load(Relaxed)

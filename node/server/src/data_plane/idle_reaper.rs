@@ -10,14 +10,14 @@ use super::connection::ConnectionState;
 
 /// Pause between two checks of a core's connections.
 pub(super) const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Upper bound of `ClientTimeouts::write_stall` while unsent answers leave little room for others.
+/// Upper bound of `ClientTimeouts::write_stall` while unsent responses use much of their memory budget.
 const NOTHING_TAKEN_MAX_WHEN_SHORT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ClientTimeouts {
-    /// Time within which a client must read something of its waiting answers.
+    /// Time within which a client must read something of its waiting responses.
     pub(super) write_stall: Duration,
-    /// Time within which a client must complete the head of a request that it has begun.
+    /// Time within which a client must complete the head of a request that it has started.
     pub(super) slow_head: Duration,
 }
 
@@ -63,7 +63,7 @@ impl Record {
         } else if now - self.taken_at >= timeout.write_stall {
             return Some(CloseCause::NothingTaken);
         }
-        // While an answer is being sent, the head of the next request has no time limit.
+        // While a response is being sent, the head of the next request has no time limit.
         let awaited = if context.unsent_bytes == 0 { context.awaited_head } else { None };
         self.head = awaited.map(|number| match self.head {
             Some((known, since)) if known == number => (known, since),

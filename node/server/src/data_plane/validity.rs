@@ -7,7 +7,7 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, Error, RootCertStore};
 
-/// Begin and end in seconds since 1970.
+/// Start and end in seconds since 1970.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validity {
     pub begins: u64,
@@ -23,7 +23,7 @@ impl Validity {
         Some(Self { begins, ends })
     }
 
-    /// Asks the TLS library. When it checks a certificate for the beginning of time, its error contains the
+    /// Uses the TLS library. When it checks a certificate for the beginning of time, its error contains the
     /// start of the validity; for the end of time, it contains the end.
     fn from_one(certificate: &CertificateDer<'_>) -> Option<Self> {
         let certificate = ParsedCertificate::try_from(certificate).ok()?;

@@ -1,7 +1,8 @@
-//! Collects the writes of a core's connections, and sends them when the core's event loop ends a turn.
+//! Coalesces the writes of a core's connections, and sends them at the end of each turn (iteration) of its
+//! event loop.
 //!
-//! If each answer were sent at once, it would wake its client. A client on the same machine would then take
-//! the core from the server, after every second answer of a model that runs for a while.
+//! If each response were sent at once, it would wake its client. A client on the same machine would then take
+//! the core from the server, after every second response of a model that runs for a while.
 
 #![allow(unsafe_code)]
 
@@ -19,9 +20,9 @@ use rustix::net::{SendFlags, send};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-/// Number of bytes that a connection may keep within a turn. Larger writes are sent at once.
+/// Number of bytes that a connection may buffer within a turn. Larger writes are sent at once.
 const KEPT_BYTES_MAX: usize = 8 * 1024;
-/// Buffer size that a connection keeps while it has nothing to send: room for a few small answers.
+/// Buffer size that a connection keeps while it has nothing to send: enough for a few small responses.
 const ROOM_AT_REST_BYTES: usize = 1_024;
 /// A write to a full socket returns at once, and a closed socket causes no signal.
 const SEND_FLAGS: SendFlags = SendFlags::DONTWAIT.union(SendFlags::NOSIGNAL);
@@ -116,7 +117,7 @@ impl CoalescedStream {
         Self { stream, outbox: Arc::new(outbox) }
     }
 
-    /// Keeps the bytes for the end of the turn. Returns `false` if they have to be sent at once.
+    /// Buffers the bytes for the end of the turn. Returns `false` if they have to be sent at once.
     fn keep(&self, context: &Context<'_>, slices: &[IoSlice<'_>], length: usize) -> bool {
         let mut unsent = self.outbox.unsent.lock();
         let is_behind = !unsent.bytes.is_empty() && !unsent.is_in_turn;
@@ -142,7 +143,7 @@ impl CoalescedStream {
         })
     }
 
-    /// Sends the kept bytes without waiting for the end of the turn.
+    /// Sends the buffered bytes without waiting for the end of the turn.
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut unsent = self.outbox.unsent.lock();
         if let Some(error) = unsent.error.take() {

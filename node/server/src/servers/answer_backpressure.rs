@@ -1,6 +1,6 @@
-//! Limits the memory for answers that clients have not read yet. The bytes of an answer count from the moment
-//! when it is passed to the connection until it is written or its stream is closed. There is a limit for each
-//! client and one for all clients together.
+//! Limits the memory for responses that clients have not read yet. The bytes of a response count from the
+//! moment when it is passed to the connection until it is written or its stream is closed. There is a limit
+//! for each client and one for all clients together.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -19,9 +19,9 @@ use super::ResponseBody;
 use crate::config::Settings;
 use crate::telemetry::Metrics;
 
-/// Smaller answers take less memory than their stream, and are not counted.
+/// Smaller responses take less memory than their stream, and are not counted.
 const COUNTED_BYTES_MIN: usize = 1024;
-/// Larger answers are written in pieces, so that a slow client can be distinguished from one that reads
+/// Larger responses are written in chunks, so that a slow client can be distinguished from one that reads
 /// nothing.
 const PIECE_BYTES: usize = 1 << 20;
 /// One client may use a quarter of the memory.
@@ -37,7 +37,7 @@ pub(crate) struct ResponseBudget {
 }
 
 impl ResponseBudget {
-    /// Rooms that are created with the same `metrics` share their count.
+    /// Budgets that are created with the same `metrics` share their count.
     pub(crate) fn new(settings: &Settings, metrics: &Metrics) -> Self {
         Self {
             max_bytes: settings.max_request_bytes_in_flight,
@@ -56,12 +56,12 @@ impl ResponseBudget {
     }
 }
 
-/// Answers that the client of one connection has not read yet.
+/// Responses that the client of one connection has not read yet.
 #[derive(Debug)]
 pub(crate) struct UnsentResponses {
     room: ResponseBudget,
     bytes: AtomicU64,
-    /// Bytes of finished answers in streams that still wait for their turn.
+    /// Bytes of finished responses in streams that still wait for their turn.
     unread_bytes: AtomicU64,
     /// Number of unanswered requests in streams.
     running: AtomicU64,
@@ -80,7 +80,7 @@ impl UnsentResponses {
         }
     }
 
-    /// Checks whether an answer of this size may wait for its client. A single answer is always allowed.
+    /// Checks whether a response of this size may wait for its client. A single response is always allowed.
     pub(super) fn check_budget(&self, answer_bytes: usize) -> Result<(), InferError> {
         if answer_bytes < COUNTED_BYTES_MIN {
             return Ok(());
@@ -114,8 +114,8 @@ impl UnsentResponses {
         RunningRequest(self)
     }
 
-    /// Counts a finished answer in a stream until the client has read the answers before it. Returns an error
-    /// if there is no room, and `None` if the answer is too small to count.
+    /// Counts a finished response in a stream until the client has read the responses before it. Returns an
+    /// error if there is no capacity, and `None` if the response is too small to count.
     pub(super) fn leave_unread(
         self: &Arc<Self>,
         answer_bytes: usize,
@@ -135,13 +135,13 @@ impl UnsentResponses {
         Some(UnreadResponse { of: Arc::clone(self), bytes })
     }
 
-    /// Most bytes that the client may leave unread.
+    /// Maximum number of bytes that the client may leave unread.
     pub(super) fn max_bytes(&self) -> u64 {
         self.room.max_bytes / PART_OF_ONE_CLIENT
     }
 
-    /// Number of bytes that only the client delays. Finished answers in a stream do not count while an
-    /// earlier request still runs.
+    /// Number of bytes that wait only for the client to read them. Finished responses in a stream do not
+    /// count while an earlier request still runs.
     pub(crate) fn bytes(&self) -> u64 {
         let unread = if self.running.load(Relaxed) == 0 { self.unread_bytes.load(Relaxed) } else { 0 };
         self.bytes.load(Relaxed) + unread
@@ -173,7 +173,7 @@ impl Drop for RunningRequest<'_> {
     }
 }
 
-/// A finished answer in a stream. It counts until this is dropped, when the answer is passed to the
+/// A finished response in a stream. It counts until this is dropped, when the response is passed to the
 /// connection.
 #[derive(Debug)]
 pub(super) struct UnreadResponse {
@@ -199,7 +199,7 @@ struct Held {
 impl Drop for Held {
     fn drop(&mut self) {
         if self.bytes == 0 {
-            // The bytes were passed on piece by piece.
+            // The bytes were passed on chunk by chunk.
             return;
         }
         self.by.bytes.fetch_sub(self.bytes, Relaxed);
@@ -208,7 +208,7 @@ impl Drop for Held {
     }
 }
 
-/// Data of an answer that is sent in pieces.
+/// Data of a response that is sent in chunks.
 #[derive(Debug)]
 struct Waiting {
     data: Bytes,
@@ -216,7 +216,7 @@ struct Waiting {
 }
 
 impl Waiting {
-    /// Returns the next piece, which counts until it is dropped.
+    /// Returns the next chunk, which counts until it is dropped.
     fn next_piece(&mut self) -> Bytes {
         let bytes = self.data.split_to(self.data.len().min(PIECE_BYTES));
         self.held.bytes -= bytes.len() as u64;
@@ -236,11 +236,11 @@ impl AsRef<[u8]> for Piece {
     }
 }
 
-/// The body of an answer, with its bytes counted until they are sent.
+/// The body of a response, with its bytes counted until they are sent.
 #[derive(Debug)]
 pub(crate) struct SentBody {
     body: ResponseBody,
-    /// `None` if the answer is too small to count.
+    /// `None` if the response is too small to count.
     unsent: Option<Arc<UnsentResponses>>,
     waiting: Option<Waiting>,
 }

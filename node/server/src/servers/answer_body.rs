@@ -1,4 +1,4 @@
-//! The type of all answer bodies.
+//! The type of all response bodies.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -61,7 +61,7 @@ impl HttpBody for ResponseBody {
                 (Frame::data(std::mem::take(message)), Self::Trailers(copies.take()))
             }
             Self::Trailers(copies) => {
-                // The answer has been passed to its connection, so the copies for shadows may start.
+                // The response has been passed to its connection, so the mirrored requests may start.
                 drop(copies.take());
                 let mut trailers = HeaderMap::with_capacity(1);
                 trailers.insert(Status::GRPC_STATUS, OK);

@@ -15,7 +15,7 @@ pub struct AuthContext {
     /// Name of the caller in events.
     pub principal: Principal,
     pub models: ModelPatterns,
-    /// For calls whose least role depends on what they ask for.
+    /// For calls whose required role depends on their arguments.
     pub role: Role,
     pub code: CodePermission,
 }
@@ -24,7 +24,7 @@ pub struct AuthContext {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct ModelPatterns(Option<Arc<[String]>>);
 
-/// The model may exist. Callers without access to it are not told.
+/// The model may exist, but that is not revealed to callers without access to it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("there is no model '{0}' that you may access")]
 pub(super) struct ModelForbidden(String);
@@ -51,8 +51,8 @@ impl ModelPatterns {
         self.0.is_none()
     }
 
-    /// Whether the token is for this model. A text that is no model name matches no pattern, because a path such as
-    /// `shop-a/../clinic` may lead to another model than the one that it begins with.
+    /// Whether the token is for this model. A text that is not a model name matches no pattern, because a
+    /// path such as `shop-a/../clinic` may lead to another model than the one that it begins with.
     pub(crate) fn have(&self, model: &str) -> bool {
         self.cover("*") || model.parse().is_ok_and(|name| self.allow(&name))
     }
@@ -71,8 +71,8 @@ impl ModelPatterns {
         self.cover(model.as_str())
     }
 
-    /// Whether the token is for all models that a pattern matches, such as the `only` of a silence. A pattern of the
-    /// token that matches it as a text also matches all names that it stands for.
+    /// Whether the token is for all models that a pattern matches, such as the `only` of a silence. A pattern
+    /// of the token that matches it as a text also matches all names that it represents.
     pub(super) fn cover(&self, pattern: &str) -> bool {
         self.0.as_ref().is_none_or(|own| own.iter().any(|own| matches_pattern(own, pattern)))
     }

@@ -1,4 +1,4 @@
-//! Collects the pieces of a body. A body in one piece is not copied. If there are many pieces, each is copied
+//! Collects the chunks of a body. A body in one chunk is not copied. If there are many chunks, each is copied
 //! about once.
 
 use bytes::{Bytes, BytesMut};
@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 #[derive(Debug, Default)]
 pub(super) struct BodyBuffer {
     first: Bytes,
-    /// All pieces, once there is more than one.
+    /// All chunks, once there is more than one.
     gathered: BytesMut,
 }
 

@@ -1,4 +1,4 @@
-//! Finds the groups of a person in the token of an identity provider. Pure.
+//! Finds the groups of a user in the token of an identity provider. Pure.
 
 use serde_json::{Map, Value};
 
@@ -7,7 +7,7 @@ pub(super) type Claims = Map<String, Value>;
 /// This claim names a single subject, which may contain spaces.
 const SUBJECT: &str = "sub";
 
-/// Groups of a claim. The claim is a list of texts, or one text with the groups separated by spaces.
+/// Groups of a claim. The claim is a list of strings, or one text with the groups separated by spaces.
 pub(super) fn groups<'a>(claims: &'a Claims, claim: &str) -> Vec<&'a str> {
     match find(claims, claim) {
         Some(Value::Array(groups)) => groups.iter().filter_map(Value::as_str).collect(),

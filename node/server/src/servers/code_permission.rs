@@ -1,17 +1,17 @@
-//! Decides who may push models that are code. They run as the node's user and can read whatever it reads, the
-//! cluster's secret included. Pure.
+//! Decides who may push models that contain code. They run as the node's user and can read whatever it reads,
+//! the cluster's secret included. Pure.
 
 pub(crate) type CodePermission = Result<(), CodeForbidden>;
 
-/// Reason why a caller may not push code. The text says what allows it.
+/// Reason why a caller may not push code. The text explains what allows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CodeForbidden {
-    /// The caller has shown no token, and is not the node's own user.
+    /// The caller has presented no token, and is not the node's own user.
     #[error(
         "without a token only the node's own user may, from the node's machine by the address localhost; run the command as that user, or use an admin token or one from `starling token create NAME --role deployer --code`"
     )]
     NoToken,
-    /// The caller's token does not include it.
+    /// The caller's token does not include this permission.
     #[error(
         "your token does not allow it; use an admin token, or one from `starling token create NAME --role deployer --code`"
     )]
@@ -19,7 +19,7 @@ pub enum CodeForbidden {
     /// The automation that pushes the model was not given the right.
     #[error("the automation needs `push: {{ code: true }}`")]
     OfAutomation,
-    /// Tokens for a node with `insecure` can be read on their way.
+    /// Tokens for a node with `insecure` can be read in transit.
     #[error("a node with `insecure` takes it only from its own machine, by the address localhost")]
     OtherMachine,
 }
@@ -34,12 +34,12 @@ pub(super) enum RequestOrigin {
     OtherMachine,
 }
 
-/// Right of a caller who has shown a token.
+/// Right of a caller who has presented a token.
 pub(super) fn by_token(allows_code: bool) -> CodePermission {
     if allows_code { Ok(()) } else { Err(CodeForbidden::OtherToken) }
 }
 
-/// `shown` is the right by the caller's token, or [`CodeForbidden::NoToken`].
+/// `shown` is the permission granted by the caller's token, or [`CodeForbidden::NoToken`].
 pub(super) fn decide(shown: CodePermission, origin: RequestOrigin, is_insecure: bool) -> CodePermission {
     match (shown, origin) {
         (_, RequestOrigin::OtherMachine) if is_insecure => Err(CodeForbidden::OtherMachine),

@@ -10,7 +10,7 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 
 use super::answer_body::ResponseBody;
 
-/// In seconds. An origin that is taken off the list is refused at once all the same.
+/// In seconds. An origin that is taken off the list is refused at once anyway.
 const PREFLIGHT_AGE_MAX: HeaderValue = HeaderValue::from_static("600");
 
 /// The origin of a request, in its extensions, if that origin may call the endpoint.

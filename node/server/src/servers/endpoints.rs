@@ -1,4 +1,4 @@
-//! Table of all gRPC methods and HTTP paths of every port, with the smallest role that may call each. Only
+//! Table of all gRPC methods and HTTP paths of every port, with the lowest role that may call each. Only
 //! endpoints in this table are served.
 
 use std::collections::HashMap;
@@ -103,7 +103,8 @@ const METHODS: &[(&str, Role, &[&str])] = &[
     ),
     (ADMINISTRATION, Admin, &["DrainNode", "UndrainNode", "RemoveNode", "Backup"]),
     (RESOURCES, Viewer, &["GetResource", "ListResources", "WatchResources", "TestAlert"]),
-    // `admin/resource_permissions.rs` asks for the role admin for all kinds but silences and drift references.
+    // `admin/resource_permissions.rs` requires the role admin for all kinds but silences and drift
+    // references.
     (
         RESOURCES,
         Deployer,
@@ -167,7 +168,7 @@ pub(super) const PREDICTIONS: [&str; 7] = [
     INVOCATIONS_VERSION,
 ];
 
-/// Starts a run of an automation. A signature of GitHub does in place of a token.
+/// Starts a run of an automation. A signature of GitHub is accepted instead of a token.
 pub(super) const SIGNED: &str = "/v1/automations/{name}";
 
 /// Paths whose clients read only errors in an object.
@@ -310,17 +311,17 @@ const REST_PATHS: &[(Role, &[&str])] = &[
 pub(super) struct Endpoint {
     /// Name in metrics: the method without its service, or the path pattern.
     pub(super) name: &'static str,
-    /// Smallest role that may call the endpoint.
+    /// Lowest role that may call the endpoint.
     pub(super) least: Role,
     /// Whether a client may send any number of messages.
     pub(super) takes_stream: bool,
     /// Whether the endpoint is for operators of the cluster.
     pub(super) is_administration: bool,
-    /// Whether people look at it in a browser, where they may have signed in.
+    /// Whether the endpoint is a web UI page, where a session may identify the user.
     pub(super) is_page: bool,
-    /// Whether a signature over the body does in place of a token.
+    /// Whether a signature over the body is accepted instead of a token.
     pub(super) accepts_signature: bool,
-    /// Counts successful answers.
+    /// Counts successful responses.
     pub(super) answered: OnceLock<IntCounter>,
 }
 
@@ -423,7 +424,7 @@ pub(super) fn is_page(path: &str) -> bool {
     path.strip_prefix("/ui").is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// Smallest role that may make a call of the admin API. `None` if there is no such call.
+/// Lowest role that may make a call of the admin API. `None` if there is no such call.
 pub fn least_role(call: &str) -> Option<Role> {
     let mut methods = METHODS.iter().filter(|(service, ..)| OF_OPERATORS.contains(service));
     methods.find(|(.., calls)| calls.contains(&call)).map(|(_, least, _)| *least)

@@ -1,6 +1,6 @@
-//! The entry of a port. Every request gets its id here. Its caller is identified and must have the role that
-//! the endpoint requires, and its answer is counted. Then the request goes to its handler. The log level
-//! changes none of this.
+//! The entry point of a port. Every request gets its id here. Its caller is identified and must have the role
+//! that the endpoint requires, and its response is counted. Then the request goes to its handler. The log
+//! level changes none of this.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -46,7 +46,7 @@ impl PortProtocol {
         }
     }
 
-    /// Status code of an answer without an error.
+    /// Status code of a response without an error.
     fn good(self) -> &'static str {
         if self == Self::Grpc { "Ok" } else { "200" }
     }
@@ -98,7 +98,7 @@ pub(super) type RefusalPage = fn(&Request<RequestBody>, AuthError) -> Response<B
 pub struct PortEntry {
     protocol: PortProtocol,
     endpoints: Endpoints,
-    /// Answers all requests except plain predictions.
+    /// Handles all requests except plain predictions.
     router: Router,
     /// `None` on ports without the web UI.
     pub(super) refusal_page: Option<RefusalPage>,
@@ -131,7 +131,7 @@ impl PortEntry {
         &self.node.stopping
     }
 
-    /// Answers a request, or refuses it.
+    /// Handles a request, or refuses it.
     pub(crate) async fn answer(
         &self,
         mut request: Box<Request<RequestBody>>,
@@ -159,7 +159,7 @@ impl PortEntry {
         } else {
             Span::none()
         };
-        // An unknown path needs only the smallest role of an identified caller.
+        // An unknown path needs only the lowest role of an identified caller.
         let least = endpoint.map_or(Role::Viewer, |endpoint| endpoint.least);
         let is_page = endpoint.is_some_and(|endpoint| endpoint.is_page);
         let is_signed = endpoint.is_some_and(|endpoint| endpoint.accepts_signature)
@@ -235,7 +235,7 @@ impl PortEntry {
         self.tracer.as_ref()?.begin(request.headers(), started, work).map(Arc::from)
     }
 
-    /// Pages are told who looks and with which role, since they show only what that person may do.
+    /// Pages get the user and role, since they show only the actions that the user may take.
     fn admit_to_page(
         &self,
         peer: &Peer,

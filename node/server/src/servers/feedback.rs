@@ -27,9 +27,9 @@ use super::grpc_calls::grpc_calls;
 use super::security::AuthError;
 use super::{Node, starling_headers};
 
-/// Ten thousand pieces of feedback take a tenth of this.
+/// Ten thousand feedback items take a tenth of this.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
-/// Most unread answers of one stream. Beyond it, the stream waits for its client.
+/// Maximum number of unread responses of one stream. Beyond it, the stream waits for its client.
 const ANSWERS_QUEUED_MAX: usize = 4;
 
 pub(super) fn server(node: &Arc<Node>) -> FeedbackServer<FeedbackService> {
@@ -42,9 +42,9 @@ pub(super) struct FeedbackService {
     node: Arc<Node>,
 }
 
-/// Records feedback on the control runtime, and answers once its labels are on disk too. A failure of the inference log
-/// fails only requests with labels that nothing else stores, so that experiments do not depend on it. If the caller
-/// disconnects, this call ends, but feedback that was already accepted stays recorded.
+/// Records feedback on the control runtime, and responds once its labels are on disk too. A failure of the
+/// inference log fails only requests with labels that nothing else stores, so that experiments do not depend
+/// on it. If the caller disconnects, this call ends, but feedback that was already accepted stays recorded.
 pub(super) async fn record(
     node: &Arc<Node>,
     models: &ModelPatterns,

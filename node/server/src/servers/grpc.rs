@@ -49,7 +49,7 @@ use super::node::Starting;
 use super::request_body::RequestBody;
 use super::{Node, Peer, feedback, repository, starling_headers};
 
-/// Time that people have for an answer on a page.
+/// Timeout for a prediction sent from the web UI.
 const TRY_OUT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Supported extensions, by Triton's names for them.
@@ -150,7 +150,7 @@ impl InferenceService {
     }
 }
 
-/// Answers a prediction in the name of the person whose request for a page had these extensions.
+/// Runs a prediction on behalf of the web UI user whose request had these extensions.
 pub async fn try_out(
     node: &Arc<Node>,
     extensions: http::Extensions,

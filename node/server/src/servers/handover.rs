@@ -1,5 +1,5 @@
-//! Hands the data that only this node has to the members that stay: at every orderly stop, because a node cannot tell
-//! a restart from a replacement, and before `starling node remove`.
+//! Hands the data that only this node has to the members that stay: at every orderly stop, because a node
+//! cannot distinguish a restart from a replacement, and before `starling node remove`.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -20,12 +20,12 @@ const QUORUM_AWAITED_MIN: Duration = Duration::from_secs(2);
 /// A node that has stopped serving for its removal starts again if it is still a member after this time.
 const REMOVED_WITHIN: Duration = Duration::from_secs(30);
 
-/// Why a node hands over.
+/// The reason why a node hands over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Departure {
-    /// It remains a member.
+    /// The node remains a member.
     Stop,
-    /// It is non-voting, and removes itself.
+    /// The node is non-voting, and removes itself.
     Leave,
     /// `starling node remove`.
     Removal,
@@ -39,7 +39,7 @@ impl Departure {
         match self {
             Self::Stop => can_announce && has_custodian && running.inference_log.has_data(),
             Self::Leave => true,
-            // Other nodes may have tables, and cannot tell that this one has none.
+            // Other nodes may have tables, and cannot know that this one has none.
             Self::Removal => has_custodian || running.inference_log.has_data(),
         }
     }
@@ -132,7 +132,8 @@ pub async fn finish(node: &Node, departure: Departure, limit: Duration) -> Resul
     }
 }
 
-/// The part of a removal that runs on the node itself. Once `is_final` has begun, it goes on without its caller.
+/// The part of a removal that runs on the node itself. Once the final phase (`is_final`) has started, it
+/// continues even if the caller disconnects.
 pub(super) async fn before_removal(node: Arc<Node>, is_final: bool) -> Result<(), String> {
     let running = node.running().map_err(|starting| starting.to_string())?;
     if !is_final {

@@ -1,4 +1,4 @@
-//! Reports whether this node is alive, and whether it can answer predictions, through grpc.health.v1, /livez
+//! Reports whether this node is alive, and whether it can serve predictions, through grpc.health.v1, /livez
 //! and /readyz. A node that stops reports that it is not ready before it closes anything.
 
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use tonic_health::server::HealthService as TonicHealthService;
 
 use super::Node;
 
-/// Most missing versions that one answer names.
+/// Maximum number of missing versions that one response names.
 const MISSING_NAMED_MAX: usize = 10;
 const INFERENCE_SERVICE: &str = "inference.GRPCInferenceService";
 
@@ -20,7 +20,7 @@ pub use tonic_health::server::HealthReporter;
 
 pub(crate) type HealthService = HealthServer<TonicHealthService>;
 
-/// Creates the service and the handle that sets its answers. The first answer is NOT_SERVING.
+/// Creates the service and the handle that sets its status. The initial status is NOT_SERVING.
 pub async fn health_service() -> (HealthReporter, HealthService) {
     let reporter = HealthReporter::new();
     report(&reporter, false).await;
@@ -50,7 +50,7 @@ async fn report(reporter: &HealthReporter, ready: bool) {
     }
 }
 
-/// Reports for good that the node is not serving. Watching clients are disconnected, so that their
+/// Reports permanently that the node is not serving. Watching clients are disconnected, so that their
 /// connections can close.
 pub async fn set_not_serving(reporter: &HealthReporter) {
     report(reporter, false).await;
@@ -69,21 +69,20 @@ pub(super) async fn livez() -> (StatusCode, String) {
     }
 }
 
-/// Returns 200 if this node can answer what any node can, and 503 otherwise. The body also names versions
-/// that no node can answer for.
+/// Returns 200 if this node can serve every version that any node can, and 503 otherwise. The body also names
+/// versions that no node can serve.
 pub(super) async fn readyz(State(node): State<Arc<Node>>) -> Response {
     let shortcoming = not_ready_reason(&node);
     if node.ready() {
         let missing = shortcoming.map(|missing| format!("{missing}\n")).unwrap_or_default();
         return format!("ok\n{missing}").into_response();
     }
-    // The node may have begun to stop, or become ready, since the last check.
+    // The node may have started to stop, or become ready, since the last check.
     let reason = not_ready_reason(&node).unwrap_or_else(|| "this node is about to be ready".to_owned());
     (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response()
 }
 
-/// Returns in one line why this node is not ready, or which versions it cannot answer for although it is
-/// ready.
+/// Returns in one line why this node is not ready, or which versions it cannot serve although it is ready.
 pub(super) fn not_ready_reason(node: &Node) -> Option<String> {
     if node.is_leaving() {
         return Some("this node is stopping".to_owned());
@@ -102,7 +101,7 @@ pub(super) fn not_ready_reason(node: &Node) -> Option<String> {
     describe_missing(&inference.missing_versions(None)).or_else(|| inference.awaited_load())
 }
 
-/// Names the versions that no node answers for, in one line. `None` if there are none.
+/// Names the versions that no node serves, in one line. `None` if there are none.
 pub(super) fn describe_missing(missing: &[impl ToString]) -> Option<String> {
     let named: Vec<String> = missing.iter().take(MISSING_NAMED_MAX).map(ToString::to_string).collect();
     let further = match missing.len() - named.len() {

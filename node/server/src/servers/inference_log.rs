@@ -23,7 +23,7 @@ const TIMEOUT_DEFAULT: Duration = Duration::from_mins(1);
 const TIMEOUT_MAX: Duration = Duration::from_mins(10);
 const EVENTS_AT_ONCE: usize = 1_024;
 
-/// The result of a query in a file, with notes about what it may lack.
+/// The result of a query in a file, with notes about possibly missing rows.
 pub(super) struct QueryFile {
     pub(super) file: File,
     pub(super) rows: u64,

@@ -24,11 +24,11 @@ use crate::config::Settings;
 
 /// Providers change their keys rarely, and publish new ones long before they use them.
 const FETCH_EVERY: Duration = Duration::from_secs(600);
-/// Shortest pause between two requests to the provider, also if a token names an unknown key.
+/// Shortest pause between two requests to the provider, even if a token names an unknown key.
 const FETCH_AGAIN_AFTER: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(10);
 const DOCUMENT_BYTES_MAX: usize = 1 << 20;
-/// Most tokens whose verification is remembered, since each is sent with many requests.
+/// Maximum number of tokens whose verification is remembered, since each is sent with many requests.
 const CHECKED_MAX: usize = 10_000;
 const LACKS_SOMETHING: AuthError =
     AuthError::JwtRefused("a required claim is missing: exp, iss, aud and sub must be present");
@@ -79,7 +79,7 @@ impl Provider {
         self.identify_until(token).map(|(auth, role, _)| (auth, role))
     }
 
-    /// Also returns the end of the token, in seconds since the Unix epoch.
+    /// Also returns the expiry time of the token, in seconds since the Unix epoch.
     pub(super) fn identify_until(&self, token: &str) -> Result<(AuthContext, Role, u64), AuthError> {
         let hash = tokens::hash(token);
         let known = self.checked.lock().get(&hash).cloned();
@@ -134,7 +134,7 @@ impl Provider {
         })
     }
 
-    /// Fetches the keys regularly, without end. While the provider cannot be reached, the known keys stay
+    /// Fetches the keys regularly indefinitely. While the provider cannot be reached, the known keys stay
     /// valid.
     pub(super) async fn follow(&self) {
         let client = Client::default();
@@ -206,7 +206,7 @@ impl Provider {
 async fn get<T: serde::de::DeserializeOwned>(client: &Client, address: &str) -> Result<T, FetchError> {
     let url = Url::parse(address)
         .map_err(|error| FetchError::Invalid(format!("an address is invalid: {error}")))?;
-    // Nobody in between may be able to change the keys, so redirects are not followed either.
+    // The keys must be protected from tampering in transit, so redirects are not followed either.
     if url.scheme() != "https" && !is_loopback(&url) {
         return Err(FetchError::Invalid(format!("{}: keys are fetched over https:// only", redacted(&url))));
     }

@@ -34,7 +34,7 @@ impl LargeMessageThreads {
         AbortOnDropHandle::new(self.0.spawn(work))
     }
 
-    /// Produces a complete answer on these threads. Dropping the future aborts the request.
+    /// Produces a complete response on these threads. Dropping the future aborts the request.
     pub(crate) async fn answer(
         &self,
         answer: impl Future<Output = Result<Response<Body>, Infallible>> + Send + 'static,

@@ -75,8 +75,8 @@ pub fn rest(node: &Arc<Node>, web_ui: WebUi) -> PortEntry {
     entry
 }
 
-/// Signs in to the pages with a token, and returns the sealed session. Wrong tokens are slowed down like those
-/// of other requests.
+/// Signs in to the web UI with a token, and returns the sealed session. Wrong tokens are slowed down like
+/// those of other requests.
 pub async fn sign_in(node: &Node, peer: &Peer, token: &str) -> Result<String, AuthError> {
     let signed_in = node.security.sign_in(peer, token);
     if let Err(refusal) = signed_in {

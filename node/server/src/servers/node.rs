@@ -33,7 +33,7 @@ use crate::telemetry::{Metrics, Tracer};
 
 /// Time after which a new node is ready even if it has not become a voter.
 const VOTE_AWAITED_MAX: Duration = Duration::from_secs(30);
-/// A leader of an older release never says that a node is healthy.
+/// A leader of an older release never reports that a node is healthy.
 const HEALTH_AWAITED_MAX: Duration = Duration::from_secs(3);
 
 /// State that all servers of this process share.
@@ -44,7 +44,7 @@ pub struct Node {
     pub security: Security,
     /// Logs refused callers, and slows down those that may be guessing tokens.
     pub(super) refusals: Refusals,
-    /// Changes that came shortly before problems, kept for the next look.
+    /// Changes that came shortly before problems, cached for the next overview.
     pub(super) change_cache: ChangeCache,
     /// Codes with which `starling ui` signs in browsers.
     pub sign_in_codes: SignInCodes,
@@ -77,7 +77,7 @@ pub struct RunningNode {
     /// Runs the controllers of declared documents, and notifies contacts.
     pub resources: ResourceControllers,
     pub feedback: FeedbackHandle,
-    /// Records requests and answers.
+    /// Records requests and responses.
     pub inference_log: InferenceLog,
     pub(crate) joined_at: Instant,
     /// `None` once the node is shutting down.
@@ -169,7 +169,7 @@ impl Node {
         self.running.get().ok_or(Starting)
     }
 
-    /// Whether this node can answer predictions and is not stopping.
+    /// Whether this node can serve predictions and is not stopping.
     pub fn ready(&self) -> bool {
         *self.ready.borrow()
     }
@@ -184,7 +184,7 @@ impl Node {
         self.leaving.load(Ordering::Relaxed)
     }
 
-    /// Updates whether this node can answer.
+    /// Updates whether this node can serve requests.
     pub fn update_readiness(&self) {
         let can_answer = |running: &RunningNode| {
             // A ready node stays ready if another voter stops responding.

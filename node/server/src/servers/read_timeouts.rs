@@ -1,6 +1,6 @@
 //! Waits for clients that are still sending a request. Data that has already arrived costs nothing. Once the
-//! node has to wait, the received part of the request counts towards the memory limit, and each further piece
-//! must arrive within `header_read_timeout`. The more a client has sent, the larger the piece must be, so
+//! node has to wait, the received part of the request counts towards the memory limit, and each further chunk
+//! must arrive within `header_read_timeout`. The more a client has sent, the larger the chunk must be, so
 //! that single bytes do not keep megabytes of memory in use.
 
 use std::future::poll_fn;
@@ -18,13 +18,13 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::Node;
 
-/// Smallest piece that extends the time limit: 1 KiB, or a sixteenth of the received data if that is more.
+/// Smallest chunk that extends the time limit: 1 KiB, or a sixteenth of the received data if that is more.
 const PIECE_BYTES_MIN: usize = 1024;
 const PIECE_PART: usize = 16;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ReadLimits<'a> {
-    /// Time limit for each piece.
+    /// Time limit for each chunk.
     pub(super) patience: Duration,
     /// Counts the memory of the received data; `None` if the data is too small to count.
     pub(super) admission: Option<&'a Arc<Admission>>,
@@ -68,9 +68,9 @@ impl From<ReadAbort> for InferError {
 #[derive(Debug, Default)]
 pub(super) struct ReadTimer {
     has_asked_again: bool,
-    /// Time at which the wait for the next piece began, and the number of bytes received by then.
+    /// Time at which the wait for the next chunk started, and the number of bytes received by then.
     since: Option<(Instant, usize)>,
-    /// The timer is not reset for each piece. When it fires, the current time limit is checked.
+    /// The timer is not reset for each chunk. When it fires, the current time limit is checked.
     timer: Option<Pin<Box<Sleep>>>,
     room: Option<ReceivePermit>,
 }
@@ -157,7 +157,7 @@ mod tests {
         Arc::new(Admission::new(inside, max_bytes, refused))
     }
 
-    /// A body of this number of one-byte pieces that never ends.
+    /// A body of this number of one-byte chunks that never ends.
     fn unfinished(pieces: usize) -> impl HttpBody<Data = Bytes, Error = Infallible> + Unpin {
         let pieces = (0..pieces).map(|_| Ok(Frame::data(Bytes::from_static(b"x"))));
         StreamBody::new(futures::stream::iter(pieces).chain(futures::stream::pending()))

@@ -1,4 +1,4 @@
-//! Logs refused callers, without their tokens, and delays the answer if they may be guessing tokens.
+//! Logs refused callers, without their tokens, and delays the response if they may be guessing tokens.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
@@ -8,10 +8,10 @@ use tokio::sync::Semaphore;
 use super::Peer;
 use super::security::AuthError;
 
-/// Delay of the answer to a wrong token.
+/// Delay of the response to a wrong token.
 const GUESS_TIME: Duration = Duration::from_secs(1);
-/// Most callers that are delayed at the same time. Further ones are answered at once, so that they use no
-/// memory.
+/// Maximum number of callers that are delayed at the same time. Further ones are answered at once, so that
+/// they use no memory.
 const GUESSING_MAX: usize = 256;
 
 /// State of one node.

@@ -1,4 +1,4 @@
-//! The removals of nodes that this node carries out. A handover may outlast the call that has asked for it.
+//! The removals of nodes that this node carries out. A handover may outlast the call that has requested it.
 
 use std::collections::VecDeque;
 
@@ -16,7 +16,7 @@ pub(super) type RemovalKey = (RequestId, NodeId);
 type Outcome = Result<WriteResponse, Status>;
 type Pending = Shared<BoxFuture<'static, Outcome>>;
 
-/// Those whose result no caller has received yet, the oldest first.
+/// Removals whose result no caller has received yet, the oldest first.
 #[derive(Default)]
 pub(super) struct Removals(Mutex<VecDeque<(RemovalKey, AbortHandle, Pending)>>);
 

@@ -7,8 +7,8 @@ use starling_engine::InferError;
 
 use super::Node;
 
-/// Waits until the model can answer, for `patience` or for the configured loading time. A `parameter` is
-/// refused, because it would change how the model runs, which is fixed for each version.
+/// Waits until the model can serve requests, for `patience` or for the configured loading time. A `parameter`
+/// is refused, because it would change how the model runs, which is fixed for each version.
 pub(super) async fn load(
     node: &Node,
     model: &str,

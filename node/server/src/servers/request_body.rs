@@ -1,6 +1,6 @@
 //! The body of a request. A refusal is often written before its body has arrived. Over HTTP/1.1, hyper would
-//! then close the connection without saying so: a client that is still sending would never read the refusal,
-//! and one that reuses the connection would lose its next request. So the rest is read and discarded.
+//! then close the connection without notice: a client that is still sending would never read the refusal, and
+//! one that reuses the connection would lose its next request. So the rest is read and discarded.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -81,7 +81,7 @@ impl Drop for RequestBody {
         if let (Some(on_drop), Some(body)) = (self.on_drop.take(), self.body.take())
             && !body.is_end_stream()
         {
-            // Nobody receives it once the client has left.
+            // The receiver is gone once the client has disconnected.
             let _ = on_drop.send(body);
         }
     }

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-/// Header with the id, in requests and answers.
+/// Header with the id, in requests and responses.
 pub(super) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 const REQUEST_ID_BYTES_MAX: usize = 128;
 
@@ -32,7 +32,7 @@ impl RequestIds {
                 && bytes.iter().all(|byte| byte.is_ascii_graphic())
         });
         let mut id = given.cloned().unwrap_or_else(|| self.make());
-        // The id is new in every answer. If HTTP/2 remembered it, other headers would be pushed out of its
+        // The id is new in every response. If HTTP/2 remembered it, other headers would be pushed out of its
         // table.
         id.set_sensitive(true);
         id

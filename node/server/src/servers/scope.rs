@@ -1,5 +1,5 @@
-//! Applies the scope of a token for some models to resources, events, findings and metrics. Each of them declares what
-//! it is about, and whatever declares nothing is hidden. Pure.
+//! Applies the scope of a model-scoped token to resources, events, findings and metrics. Each of them
+//! declares what it is about, and anything without a declared subject is hidden. Pure.
 
 use prometheus::proto::LabelPair;
 use serde_json::Value;
@@ -10,7 +10,7 @@ use starling_domain::{LogIndex, ResourceKey, State};
 
 use super::auth_context::ModelPatterns;
 
-/// Stands for a text that the token may not see.
+/// Placeholder for a text that the token may not see.
 const HIDDEN: &str = "(hidden)";
 /// Fields of documents, statuses and details that hold names, states and times.
 const NAME_FIELDS: [&str; 15] = [
@@ -59,7 +59,7 @@ const NAME_LABELS: &[&str] = &[
     "when_cut_off",
 ];
 
-/// How much of a thing a token sees.
+/// How much of an object a token sees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Access {
     Nothing,
@@ -184,7 +184,7 @@ impl ResourceView<'_> {
         if self.details == Details::Inherited { self.access } else { self.scope.for_thing(about) }
     }
 
-    /// `None` if the detail is hidden. Names that begin with a dot are a controller's notes to itself.
+    /// `None` if the detail is hidden. Names that begin with a dot are a controller's internal details.
     pub(super) fn detail(&self, about: &str, json: &str) -> Option<String> {
         match self.for_detail(about) {
             _ if about.starts_with('.') => None,
@@ -234,7 +234,7 @@ mod tests {
             ("model fraud", Access::NamesAndNumbers),
             ("version fraud v5", Access::NamesAndNumbers),
             ("factors/fraud", Access::NamesAndNumbers),
-            // The state no longer says which models these were about.
+            // The state no longer records which models these were about.
             ("rollout eta-v5", Access::NamesAndNumbers),
             ("job/nightly", Access::NamesAndNumbers),
             ("segment fraud v1 country=FR", Access::Nothing),

@@ -50,7 +50,7 @@ pub struct Peer {
     pub(crate) dialled: IpAddr,
     /// Whether the connection uses TLS, so that nobody in between can read it.
     pub(crate) is_private: Arc<AtomicBool>,
-    /// Answers that the client has not read yet.
+    /// Responses that the client has not read yet.
     pub(crate) unsent: Arc<UnsentResponses>,
     /// User at the other end of a connection from this machine. Finding out takes a millisecond or more.
     pub(crate) owner: Arc<OnceLock<SocketOwner>>,
@@ -66,7 +66,7 @@ pub struct Security {
     tls_enabled: bool,
     tokens: Arc<TokenCache>,
     provider: Option<Arc<Provider>>,
-    /// Sessions of people who have signed in to the pages.
+    /// Sessions of users who have signed in to the web UI.
     sessions: Arc<Sessions>,
 }
 
@@ -77,7 +77,7 @@ pub enum AuthError {
         "this node accepts requests from loopback only; start it with a --host that others reach, or with --insecure"
     )]
     NotLocal,
-    /// The token could be read on its way.
+    /// The token could be read in transit.
     #[error("this node requires TLS: use https://")]
     InTheClear,
     /// The request needs a token.
@@ -108,27 +108,27 @@ pub enum AuthError {
         /// Time after which the next request is allowed.
         retry_after: Duration,
     },
-    /// The request comes from a web page of another site, which could misuse the rights of the person who
+    /// The request comes from a web page of another site, which could misuse the rights of the user who
     /// visits it.
     #[error(
         "this comes from a web page of another origin; to let it send predictions, list its origin in \
          the config key `cors_origins`; for the web UI, use the address localhost"
     )]
     OtherSite,
-    /// The caller is known, but its role is too small.
+    /// The caller is known, but its role is insufficient.
     #[error("this requires the role {least}, and you have the role {given}")]
     RoleTooSmall {
         /// Role of the caller.
         given: Role,
-        /// Smallest role that may use the endpoint.
+        /// Lowest role that may use the endpoint.
         least: Role,
     },
-    /// The role of a caller that comes through a proxy is too small.
+    /// The role of a caller that comes through a proxy is insufficient.
     #[error(
         "this requires the role {least}: without a token, a proxy's clients and other services of this machine may only send inference requests; authenticate with a token, or connect to localhost as yourself"
     )]
     Proxied {
-        /// Smallest role that may use the endpoint.
+        /// Lowest role that may use the endpoint.
         least: Role,
     },
 }
@@ -187,8 +187,8 @@ impl From<AuthError> for Status {
 }
 
 impl Security {
-    /// With `insecure`, everybody who can reach a port may do everything. `tls_enabled` says whether the node
-    /// uses TLS for clients.
+    /// With `insecure`, everybody who can reach a port may do everything. `tls_enabled` indicates whether the
+    /// node uses TLS for clients.
     pub fn new(insecure: bool, tls_enabled: bool) -> Self {
         let tokens = Arc::default();
         let sessions = Arc::default();
@@ -202,7 +202,7 @@ impl Security {
         Self { provider, trusts_loopback, ..Self::new(settings.insecure, tls_enabled) }
     }
 
-    /// Fetches the keys of the identity provider, without end.
+    /// Fetches the keys of the identity provider indefinitely.
     pub async fn follow_provider(&self) {
         match &self.provider {
             Some(provider) => provider.follow().await,
@@ -216,7 +216,7 @@ impl Security {
         self.sessions.trust(secrets);
     }
 
-    /// Follows changes of the tokens, without end.
+    /// Follows changes of the tokens indefinitely.
     pub async fn follow(&self, consensus: &Consensus) {
         self.tokens.follow(consensus).await;
     }
@@ -236,12 +236,12 @@ impl Security {
         if least > OF_PROXIED && self.trusts_blindly(&auth) && is_proxied(peer, request) {
             return Err(AuthError::Proxied { least });
         }
-        // Callers with a smaller role cannot push.
+        // Callers with a lower role cannot push.
         let code = if least > OF_PROXIED { self.code_right(peer, request, auth.code) } else { auth.code };
         Ok(AuthContext { role, code, ..auth })
     }
 
-    /// `shown` is the right by the caller's token.
+    /// `shown` is the permission granted by the caller's token.
     fn code_right<B>(&self, peer: &Peer, request: &Request<B>, shown: CodePermission) -> CodePermission {
         let origin = if peer.is_local() && !is_proxied(peer, request) {
             if peer.owner() == SocketOwner::Own { RequestOrigin::OwnUser } else { RequestOrigin::ThisMachine }
@@ -251,13 +251,14 @@ impl Security {
         code_permission::decide(shown, origin, self.insecure)
     }
 
-    /// Lets a signed request in without a role. `signed.rs` gives it one if the signature fits the body.
+    /// Admits a signed request without a role. `signed.rs` gives it one if the signature fits the body.
     pub(super) fn admit_signed(&self, peer: &Peer) -> Result<AuthContext, AuthError> {
         self.check_way(peer)?;
         Ok(AuthContext::everywhere(Principal::anonymous()))
     }
 
-    /// Identifies who looks at a page, also by their session, and returns the role that decides what it shows.
+    /// Identifies the user of a page, also by session, and returns the role that determines the page's
+    /// content.
     pub(super) fn visitor<B>(
         &self,
         peer: &Peer,
@@ -279,7 +280,7 @@ impl Security {
         Ok((auth, if is_doubtful { role.min(OF_PROXIED) } else { role }))
     }
 
-    /// Signs in to the pages with a token, and returns the sealed session.
+    /// Signs in to the web UI with a token, and returns the sealed session.
     pub(super) fn sign_in(&self, peer: &Peer, token: &str) -> Result<String, AuthError> {
         self.check_way(peer)?;
         let last = get_current_timestamp() + session::LASTS.as_secs();
@@ -298,7 +299,7 @@ impl Security {
         Ok(self.sessions.seal(&session))
     }
 
-    /// Finds the caller by the session in a cookie. `None` without a session, or if it is over.
+    /// Finds the caller by the session in a cookie. `None` without a session, or if it has expired.
     fn by_session(&self, peer: &Peer, headers: &HeaderMap) -> Option<Result<(AuthContext, Role), AuthError>> {
         let sealed = session::sealed(headers, peer.is_private())?;
         match self.sessions.open(sealed)?.who {
@@ -315,7 +316,7 @@ impl Security {
         }
     }
 
-    /// Whether the caller has shown nothing but its address.
+    /// Whether the caller has presented nothing but its address.
     fn trusts_blindly(&self, auth: &AuthContext) -> bool {
         auth.principal == Principal::local() && !self.insecure
     }
@@ -330,7 +331,7 @@ impl Security {
         }
     }
 
-    /// Refuses requests that others could read on their way.
+    /// Refuses requests that others could read in transit.
     fn check_way(&self, peer: &Peer) -> Result<(), AuthError> {
         let may_be_read = !peer.is_on_this_machine() && !self.insecure && !peer.is_private();
         match (may_be_read, self.tls_enabled) {
@@ -370,12 +371,12 @@ impl Security {
     }
 }
 
-/// Refuses a role that is smaller than `least`.
+/// Refuses a role that is lower than `least`.
 pub(super) fn check(given: Role, least: Role) -> Result<(), AuthError> {
     if given < least { Err(AuthError::RoleTooSmall { given, least }) } else { Ok(()) }
 }
 
-/// Whether a proxy may have passed on the request for somebody else. nginx and HAProxy add no header by
+/// Whether a proxy may have passed on the request for another user. nginx and HAProxy add no header by
 /// default. But nginx uses HTTP/1.0, HAProxy keeps the host name of the original request, and both run as a
 /// service.
 fn is_proxied<B>(peer: &Peer, request: &Request<B>) -> bool {
@@ -391,7 +392,7 @@ pub(super) fn bearer(headers: &HeaderMap) -> Option<&str> {
     scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
 }
 
-/// Whether a browser sent the request for a page of another site, or under a host name that somebody else may
+/// Whether a browser sent the request for a page of another site, or under a host name that another user may
 /// have pointed at this node.
 fn is_of_other_site<B>(request: &Request<B>) -> bool {
     let text =
@@ -425,7 +426,7 @@ fn is_of_own_page<B>(request: &Request<B>) -> bool {
     let text = |name: &HeaderName| request.headers().get(name).and_then(|value| value.to_str().ok());
     match text(&SEC_FETCH_SITE) {
         Some(site) => site == "same-origin",
-        // Browsers send the site only under TLS and to this machine.
+        // Browsers send `Sec-Fetch-Site` only over TLS and to this machine.
         None => text(&ORIGIN)
             .and_then(|origin| origin.split_once("://"))
             .is_some_and(|(_, host)| host == asked(request)),

@@ -1,4 +1,4 @@
-//! The session of a person who has signed in. It is a signed cookie, so every node of the cluster accepts it.
+//! The session of a user who has signed in. It is a signed cookie, so every node of the cluster accepts it.
 
 use std::time::Duration;
 
@@ -8,15 +8,15 @@ use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation, deco
 use serde::{Deserialize, Serialize};
 use starling_raft::peers::secret::ClusterSecret;
 
-/// Time after which a person has to sign in again.
+/// Time after which a user has to sign in again.
 pub(crate) const LASTS: Duration = Duration::from_hours(12);
-/// Browsers accept this name only under TLS and without a domain, so no other host can set the cookie.
+/// Browsers accept this name only over TLS and without a domain, so no other host can set the cookie.
 const UNDER_TLS: &str = "__Host-starling";
 const IN_THE_CLEAR: &str = "starling";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Session {
-    /// End, in seconds since the Unix epoch.
+    /// Expiry time, in seconds since the Unix epoch.
     pub(crate) exp: u64,
     pub(crate) who: SessionUser,
 }
@@ -25,7 +25,7 @@ pub(crate) struct Session {
 pub(crate) enum SessionUser {
     /// SHA-256 of a token of the cluster, in hexadecimal digits. Deleting the token ends the session.
     Token(String),
-    /// A person whom the identity provider knows.
+    /// A user whom the identity provider knows.
     Person { name: String, role: String },
 }
 
@@ -36,7 +36,7 @@ pub(crate) struct Sessions {
 }
 
 impl Default for Sessions {
-    /// Without a secret, a session holds on this node until it stops.
+    /// Without a secret, a session is valid on this node until it stops.
     fn default() -> Self {
         Self { keys: ArcSwap::from_pointee(vec![key(&ClusterSecret::generate())]) }
     }
@@ -53,11 +53,11 @@ impl Sessions {
     pub(crate) fn seal(&self, session: &Session) -> String {
         let keys = self.keys.load();
         let key = keys.first().and_then(|key| EncodingKey::from_secret(key).ok());
-        // Signing fails for no key of this length, and an empty cookie is no session.
+        // Signing fails for no key of this length, and an empty cookie is not a session.
         key.and_then(|key| encode(&Header::default(), session, &key).ok()).unwrap_or_default()
     }
 
-    /// `None` if the session is over, or if no trusted key has signed it.
+    /// `None` if the session has expired, or if no trusted key has signed it.
     pub(crate) fn open(&self, sealed: &str) -> Option<Session> {
         let mut validation = Validation::new(Algorithm::HS256);
         validation.leeway = 0;

@@ -1,4 +1,4 @@
-//! Codes that sign a browser in once. `starling ui` opens the pages with one.
+//! Codes that sign a browser in once. `starling ui` opens the web UI with one.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
-/// Time in which a code works.
+/// Lifetime of a code.
 const LASTS: Duration = Duration::from_secs(60);
-/// Most codes that are kept. A further one replaces the oldest.
+/// Maximum number of codes that are kept. A further one replaces the oldest.
 const KEPT_MAX: usize = 1_000;
 
 #[derive(Default)]

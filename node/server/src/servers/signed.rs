@@ -1,5 +1,5 @@
-//! Lets requests to automations pass that have a signature of GitHub or MLflow in place of a token. The signature covers the
-//! body, so it is compared once the body has arrived.
+//! Admits requests to automations that have a signature of GitHub or MLflow in place of a token. The
+//! signature covers the body, so it is compared once the body has arrived.
 
 use http::{HeaderMap, StatusCode};
 use starling_control::automations::{Automation, webhook};
@@ -28,7 +28,7 @@ pub(super) async fn admit(
     }
     if let Some(secret) = secret_of(node, automation)? {
         let read = tokio::task::spawn_blocking(move || secret.read()).await;
-        // A caller who cannot sign is not told whether the automation exists.
+        // A caller who cannot sign must not learn whether the automation exists.
         if let Ok(Ok(secret)) = read
             && let Some(signer) = webhook::signer(&secret, headers, body, jiff::Timestamp::now())
         {

@@ -15,7 +15,7 @@ pub(crate) enum SocketOwner {
     Own,
     /// A service other than this node, such as a reverse proxy.
     Service,
-    /// Another person or root, or the system does not report it.
+    /// Another user or root, or the system does not report it.
     Other,
 }
 
@@ -24,8 +24,8 @@ pub(super) fn owner_of(client: SocketAddr) -> SocketOwner {
     among(&owners(client), rustix::process::geteuid().as_raw())
 }
 
-/// `own` is the user of this node. All `owners` have to be, because one of them may be somebody else who uses
-/// the same port.
+/// `own` is the user of this node. All `owners` have to be that user, because one of them may be another user
+/// who uses the same port.
 fn among(owners: &[u32], own: u32) -> SocketOwner {
     let is_service = |owner: &u32| *owner != own && SERVICES.iter().any(|users| users.contains(owner));
     if owners.iter().any(is_service) {

@@ -1,6 +1,6 @@
 //! The `x-starling-*` headers, which are the same in REST and, as metadata, in gRPC. Requests use them for
-//! options, and answers for their decision. A gRPC answer repeats its parameters as metadata only on request,
-//! since they are as easy to read.
+//! options, and responses for their routing decision. A gRPC response repeats its parameters as metadata only
+//! on request, since they are as easy to read.
 
 use std::time::{Duration, Instant};
 
@@ -108,12 +108,12 @@ fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a str>
     }
 }
 
-/// Whether a gRPC answer should repeat its parameters as metadata.
+/// Whether a gRPC response should repeat its parameters as metadata.
 pub(super) fn metadata_is_wanted(headers: &HeaderMap) -> bool {
     headers.get(&METADATA).is_some_and(|value| value == "true")
 }
 
-/// Converts the parameters of an answer that describe its decision to headers.
+/// Converts the parameters of a response that describe its decision to headers.
 pub(super) fn response_headers<'a>(
     parameters: impl IntoIterator<Item = (&'a str, &'a ParameterChoice)>,
     headers: &mut HeaderMap,
@@ -156,7 +156,7 @@ fn response_header(key: &str, choice: &ParameterChoice) -> Option<(HeaderName, H
         ParameterChoice::DoubleParam(number) => number.to_string().parse().ok()?,
         ParameterChoice::StringParam(text) => text.parse().ok()?,
     };
-    // HTTP/2 remembers headers to send them in one byte the next time. A value that is new in every answer
+    // HTTP/2 remembers headers to send them in one byte the next time. A value that is new in every response
     // would push out all the others.
     value.set_sensitive(key == "starling_decision");
     Some((name, value))

@@ -69,7 +69,7 @@ impl TokenCache {
         self.of_secrets.store(Arc::new(hashes));
     }
 
-    /// Follows the log, without end.
+    /// Follows the log indefinitely.
     pub(super) async fn follow(&self, consensus: &Consensus) {
         let mut applied = consensus.watch_applied();
         loop {
@@ -146,7 +146,7 @@ impl RateLimiter {
         Self { began: Instant::now(), every, used_until: AtomicU64::new(0) }
     }
 
-    /// Counts one request, or returns the time until there is room for it.
+    /// Counts one request, or returns the time until there is capacity for it.
     fn step(&self) -> Result<(), Duration> {
         self.step_at(self.began.elapsed())
     }

@@ -110,7 +110,7 @@ impl Gpus {
         machine.gpu_memory = full.max_by(f64::total_cmp);
     }
 
-    /// Adds the memory of a GPU, or the error with which it answers.
+    /// Adds the memory of a GPU, or the error that it returns.
     fn complete(&self, gpu: &mut Gpu) {
         let Some((number, _)) = self.reported.iter().find(|(_, uuid)| *uuid == gpu.uuid) else { return };
         match self.nvml.device_by_index(*number).and_then(|device| device.memory_info()) {
@@ -187,7 +187,7 @@ mod tests {
         assert!(error.to_string().starts_with("NVML cannot be used: "), "{error}");
     }
 
-    /// Every node does this, with or without GPUs.
+    /// Every node runs this detection, with or without GPUs.
     #[test]
     fn what_this_machine_has_can_be_asked_for_and_gathered() {
         let registry = prometheus::Registry::new();

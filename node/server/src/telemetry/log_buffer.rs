@@ -14,7 +14,7 @@ use tracing_subscriber::layer::{Context, Layer};
 
 const LINES_MAX: usize = 10_000;
 const BYTES_MAX: usize = 4 << 20;
-/// Longer lines are cut here.
+/// Longer lines are truncated here.
 const LINE_BYTES_MAX: usize = 16 << 10;
 
 /// Number of bytes at the beginning of a line that hold its level, after the time and the codes of colours.
@@ -80,7 +80,7 @@ pub struct LogBuffer {
 }
 
 impl LogBuffer {
-    /// Keeps one line, and drops the oldest ones if there is no room.
+    /// Keeps one line, and drops the oldest ones if there is no capacity.
     pub(crate) fn add(&self, line: &[u8]) {
         let text = String::from_utf8_lossy(&line[..line.len().min(LINE_BYTES_MAX)]);
         let line: Arc<str> = text.trim_end_matches('\n').into();

@@ -12,9 +12,9 @@ use super::log_buffer::newest_lines;
 use prometheus::IntCounter;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-/// A pipe that reports room accepts at least this many bytes (POSIX calls it `PIPE_BUF`).
+/// A pipe that polls as writable accepts at least this many bytes (POSIX calls it `PIPE_BUF`).
 const PIECE_BYTES: usize = 4096;
-/// Time to wait for a slow reader, and the pause before the next wait after one in vain.
+/// Time to wait for a slow reader, and the pause before the next wait after a timeout.
 const PATIENCE: Duration = Duration::from_millis(50);
 const PATIENT_AGAIN_AFTER: Duration = Duration::from_secs(10);
 
@@ -32,7 +32,7 @@ pub fn write_stderr(line: &str) {
     let _ = LogLine.write_all(format!("{line}\n").as_bytes());
 }
 
-/// Writer for whole lines. It waits for 50 ms at most.
+/// Writer for complete lines. It waits for 50 ms at most.
 pub(super) struct LogLine;
 
 impl Write for LogLine {
@@ -61,7 +61,7 @@ struct Lines {
     lost: u64,
     /// Whether the last line was written only in part.
     is_torn: bool,
-    /// Time of the last wait for the reader that ended in vain.
+    /// Time of the last wait for the reader that timed out.
     held_up: Option<Instant>,
 }
 

@@ -14,11 +14,11 @@ use super::log_lines::LogLine;
 use super::otlp::LogExportLayer;
 
 /// Log levels for libraries. Some of them log ordinary events as warnings: openraft warns at every heartbeat
-/// that a dead peer does not answer. Directives of the user take precedence.
+/// that a dead peer does not respond. Directives of the user take precedence.
 const QUIET_LIBRARIES: &str =
     "openraft=error,ort=warn,chitchat=warn,sled=warn,h2=warn,hyper=warn,reqwest=warn,tonic=warn";
 
-/// Code that had another path in earlier releases, oldest first: filters that people wrote then still work.
+/// Code that had another path in earlier releases, oldest first: filters that users wrote then still work.
 const FORMER_TARGETS: [(&str, &str); 20] = [
     ("starling_actors", "starling_control"),
     ("starling_actors=", "starling_serving="),

@@ -15,7 +15,7 @@ use super::otlp::DROPPED;
 pub struct Metrics {
     /// Other crates register their metrics here.
     pub registry: Registry,
-    /// Number of answers by protocol, operation and code.
+    /// Number of responses by protocol, operation and code.
     pub(crate) requests: IntCounterVec,
     /// Number of open connections by port.
     pub(crate) connections: IntGaugeVec,
@@ -23,9 +23,9 @@ pub struct Metrics {
     pub(crate) connections_refused: IntCounterVec,
     /// Connections closed because their clients were idle or too slow, by port and reason.
     pub(crate) connections_closed: IntCounterVec,
-    /// Bytes of answers that clients have not read yet.
+    /// Bytes of responses that clients have not read yet.
     pub(crate) unsent_answer_bytes: IntGauge,
-    /// Answers refused because the unsent ones left no room.
+    /// Responses refused because the unsent ones left no capacity.
     pub(crate) unsent_answers_refused: IntCounter,
     pub(crate) ready: IntGauge,
     raft: RaftMetrics,

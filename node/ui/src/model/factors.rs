@@ -1,5 +1,5 @@
-//! `/ui/models/{model}/factors`: which inputs matter most to the newest version, beside the one before. The inference log is
-//! read only when somebody asks.
+//! `/ui/models/{model}/factors`: the feature importance of the newest version and the previous one. The
+//! inference log is read only on request.
 
 use axum::extract::Path;
 use http::HeaderMap;
@@ -85,7 +85,7 @@ fn table(versions: &[OfVersion]) -> Markup {
 
 pub(crate) async fn page(visit: PageRequest, Path(name): Path<String>, headers: HeaderMap) -> Page {
     let versions = newest(&find(&visit.api, &name).await?);
-    // A link from another site reads nothing by itself.
+    // A link from another site must not start a query of the inference log.
     let answer = if query::is_own(&headers) {
         let request = ModelFactorsRequest { model: name.clone(), versions: versions.clone() };
         Some(visit.api.model_factors(request).await)

@@ -24,7 +24,7 @@ const SEARCH_MAX: Duration = Duration::from_secs(2);
 const SPLITS_WANTED: usize = 3;
 /// Changes after which the search ends in any case. A bandit makes many.
 const CHANGES_MAX: usize = 2_000;
-/// Names weights that are not in force yet.
+/// Kind of the event for weights that are not in force yet.
 const PREPARED: &str = "RoutePrepared";
 const PUSHED: &str = "VersionRegistered";
 
@@ -43,7 +43,7 @@ pub(super) struct RouteChange {
     pub(super) at: Timestamp,
     /// Ordinals with their weights in millionths.
     pub(super) weights: Vec<(u64, u32)>,
-    /// Only a rollout on its way had these weights.
+    /// Whether these weights were only an intermediate step of a rollout.
     pub(super) is_rollout_step: bool,
 }
 
@@ -68,8 +68,8 @@ struct EventFields {
 }
 
 impl ModelHistory {
-    /// Adds events of a kind from before a log index, or the newest if it is 0, until `wanted` says that no more
-    /// are needed. Returns the log index of the newest one.
+    /// Adds events of a kind from before a log index, or the newest if it is 0, until `wanted` indicates that
+    /// no more are needed. Returns the log index of the newest one.
     async fn search(
         &mut self,
         api: &AdminApi,
@@ -121,7 +121,7 @@ impl ModelHistory {
                 };
                 self.is_within_rollout = is_within_rollout;
                 match self.changes.last_mut() {
-                    // They were set again, so they are as old as this event.
+                    // The same weights were set again, so they are as old as this event.
                     Some(newer) if newer.weights == weights => {
                         newer.at = at;
                         newer.is_rollout_step &= is_rollout_step;
@@ -142,10 +142,11 @@ pub(super) fn labelled(weights: &[(u64, u32)], model: &Model) -> Option<Vec<Weig
     weights.iter().map(labelled).collect()
 }
 
-/// The pasts that were read last, so that the history is searched only after a change.
+/// Cached model histories, so that the history is searched only after a change.
 pub(crate) type ModelHistoryCache = BoundedCache<String, (Age, Arc<ModelHistory>), 1_000>;
 
-/// Log index of the model, epoch of its route, and its newest version. The past changes with them only.
+/// Log index of the model, epoch of its route, and its newest version. The history changes only when one of
+/// them does.
 type Age = [u64; 3];
 
 pub(super) async fn gather(api: &AdminApi, model: &Model) -> Result<Arc<ModelHistory>, Status> {
@@ -178,7 +179,7 @@ pub(super) async fn gather(api: &AdminApi, model: &Model) -> Result<Arc<ModelHis
     Ok(past)
 }
 
-/// Returns the changes of the traffic split back to a time, the newest first, with their words.
+/// Returns the changes of the traffic split back to a time, the newest first, with their labels.
 pub(super) async fn splits_since(
     api: &AdminApi,
     model: &Model,

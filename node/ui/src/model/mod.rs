@@ -1,4 +1,4 @@
-//! `/ui/models/{model}`: how a model goes, why its requests fail, its versions and its route.
+//! `/ui/models/{model}`: a model's metrics, errors, versions and route.
 
 mod drift;
 mod factors;
@@ -54,26 +54,26 @@ pub(super) use version::page as version_page;
 /// Reasons for failures that are listed.
 const ERRORS_MAX: u32 = 10;
 
-/// Each part says by itself why it is missing.
+/// Each part has its own error, so the others can still be shown.
 struct Model {
     model: admin::Model,
     /// Findings about the model and its versions.
     findings: Vec<Finding>,
-    /// Present time by the leader's clock, as the times of findings are.
+    /// Current time by the leader's clock, which the times of findings also use.
     leaders_time: Option<Timestamp>,
     series: Result<SeriesResponse, Status>,
     limits: Vec<AlertLimit>,
     past: Result<Arc<ModelHistory>, Status>,
     errors: Result<ListErrorsResponse, Status>,
     log: LogData,
-    /// Results of the copies that shadows got.
+    /// Results of the mirrored requests that shadows got.
     copies: Vec<ShadowTraffic>,
     /// Counts by version and epoch of the route.
     traffic: Vec<VersionTraffic>,
     trial: sample::Trial,
-    /// Whether SQL knows what was asked.
+    /// Whether the model has an inference log.
     is_recorded: bool,
-    /// Whether its answers can be explained.
+    /// Whether its predictions can be explained.
     has_factors: bool,
     /// Include the latest quality and drift.
     signals: Vec<admin::SignalValue>,

@@ -37,7 +37,7 @@ pub(super) fn numbers(model: &str, span: &TimeRange, view: &PageContext) -> Stri
     format!("{}?span={}", view.link(&["models", model, "numbers.csv"]), span.name)
 }
 
-/// A signal with the title and unit of its plot.
+/// A metric with the title and unit of its plot.
 struct Drawn {
     title: &'static str,
     signal: &'static str,
@@ -126,11 +126,11 @@ fn changed_within_last_step(past: &ModelHistory, series: &SeriesResponse) -> Opt
     u64::try_from(at.as_second()).is_ok_and(|at| at > last_step_s).then_some(at)
 }
 
-/// The changes of the weights within the plots and after them, with their words.
+/// The changes of the weights within the plots and after them, with their labels.
 fn changes(past: &ModelHistory, model: &Model, series: &SeriesResponse) -> Vec<(Timestamp, String)> {
     let is_seen = |at: Timestamp| u64::try_from(at.as_second()).is_ok_and(|at| at >= series.start_unix_s);
     let mut seen: Vec<_> = past.changes.iter().filter(|change| is_seen(change.at)).collect();
-    // The words of changes within one step would cover each other. The newest change is the one that holds.
+    // The labels of changes within one step would cover each other. The newest change is the one that holds.
     seen.dedup_by(|older, newer| newer.at.as_second().abs_diff(older.at.as_second()) < series.step_s);
     let seen = seen.into_iter().take(CHANGES_MAX);
     let words = |ordinals: &[(u64, u32)]| labelled(ordinals, model).map(|labelled| weights(&labelled));
@@ -176,7 +176,7 @@ impl Drawn {
         value.map_or_else(|| "–".to_owned(), |value| number(value * self.times) + self.unit)
     }
 
-    /// A rate over a few seconds would be inexact, so the share of the traffic stands in its place.
+    /// A rate over a few seconds would be inexact, so the share of the traffic is shown instead.
     fn since_change(&self, version: &str, model: &Model, present: &[VersionTraffic]) -> String {
         let counted = present.iter().find(|counted| counted.version == version);
         match self.signal {
@@ -212,7 +212,7 @@ impl Drawn {
             .collect();
         let limits = limits.iter().filter(|limit| limit.signal == self.signal);
         let limit = limits.min_by(|one, other| one.value.total_cmp(&other.value));
-        // The first plot has the words of the changes.
+        // The first plot has the labels of the changes.
         let has_words = self.signal == RATE;
         let changes: Vec<(Timestamp, &str)> =
             changes.iter().map(|(at, words)| (*at, if has_words { words.as_str() } else { "" })).collect();
@@ -242,7 +242,7 @@ pub(super) fn error_rate<'a>(traffic: impl IntoIterator<Item = &'a VersionTraffi
     (judged > 0).then(|| errors as f64 / judged as f64)
 }
 
-/// The numbers as a table, for other programs. What is not known is empty.
+/// Formats the series as CSV. Unknown values are empty.
 pub(super) fn csv(series: &SeriesResponse) -> String {
     let name = |line: &Series| format!("{} {}", line.signal, line.version).trim_end().to_owned();
     let names: Vec<String> = series.lines.iter().map(name).collect();

@@ -1,4 +1,5 @@
-//! Parts that the drift page and the quality page share: the heading, and the time range that the address names.
+//! Parts that the drift page and the quality page share: the heading, and the time range that the URL
+//! selects.
 
 use std::time::Duration;
 
@@ -97,7 +98,8 @@ pub(super) fn period_flags(until: Option<Timestamp>, every: Every, zone: &str) -
     flags
 }
 
-/// Where the periods of a report lie in a plot. Each is drawn at its middle, as if none were cut by the time range.
+/// Positions of a report's periods in a plot. Each is drawn at its middle, as if none were cut by the time
+/// range.
 pub(super) struct TimeAxis {
     /// The start and the end of each period, in microseconds since 1970.
     pub(super) periods: Vec<(i64, i64)>,
@@ -162,7 +164,7 @@ pub(super) fn range_picker(last: Duration, every: Every, view: &PageContext) -> 
     }
 }
 
-/// Links that set a parameter, each with its value and its words.
+/// Links that set a parameter, each with its value and its label.
 pub(super) fn choice<'a>(
     title: &str,
     parameter: &str,

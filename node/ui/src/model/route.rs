@@ -22,9 +22,9 @@ use super::find;
 use super::history::{ModelHistory, labelled};
 use super::rollback::{self, Rollback};
 
-/// Versions that have a field of their own, unless more of them answer.
+/// Versions that have a field of their own, unless more of them get traffic.
 const FIELDS_MAX: usize = 8;
-/// Begins the names of fields with the weight of a version.
+/// Prefix of the names of fields with the weight of a version.
 const WEIGHT: &str = "weight.";
 /// Parameters with the log index of the change that the user has just made.
 const ROLLED_BACK: &str = "rolled-back";
@@ -40,7 +40,7 @@ fn who(weights: &[WeightedVersion]) -> String {
     }
 }
 
-/// Says which versions serve since when, and which did before.
+/// Describes which versions serve since when, and which did before.
 pub(super) fn since(model: &Model, past: &ModelHistory, view: &PageContext) -> Option<Markup> {
     let newest = past.changes.first()?;
     let weights = labelled(&newest.weights, model)?;
@@ -77,8 +77,8 @@ pub(super) fn confirmation(model: &Model, view: &PageContext) -> Option<Markup> 
     })
 }
 
-/// Offers to roll back, or says why no earlier split is fit for it. `failing` has the labels of versions with too
-/// many errors. `None` if there is nothing to roll back to, or if a rollout decides.
+/// Offers to roll back, or explains why no earlier split is fit for it. `failing` has the labels of versions
+/// with too many errors. `None` if there is nothing to roll back to, or if a rollout decides.
 pub(super) fn back(
     model: &Model,
     past: &ModelHistory,
@@ -152,8 +152,8 @@ fn change_command(model: &str, weights: &[WeightedVersion]) -> String {
     format!("starling route set {model} {}", route_text::weights(weights))
 }
 
-/// Weights, rules and shadows, and the form for other weights. `copies` is what became of the copies that
-/// shadows got.
+/// Weights, rules and shadows, and the form for other weights. `copies` has the results of the mirrored
+/// requests.
 pub(super) fn show(model: &Model, copies: &[ShadowTraffic], view: &PageContext) -> Markup {
     let nothing = Route::default();
     let route = model.route.as_ref().unwrap_or(&nothing);
@@ -208,7 +208,7 @@ fn form(model: &Model, route: &Route, typed: &Fields, view: &PageContext) -> Mar
     let answering = fields.iter().filter(|(_, weight_ppm)| *weight_ppm > 0).count();
     fields.truncate(answering.max(FIELDS_MAX));
     html! {
-        // The page never changes a form that is there, so another epoch needs another id.
+        // Live updates never change an existing form, so a new epoch needs a new id.
         form.after method="post" action=(view.link(&["models", &model.name, "route"]))
             id=(format!("route-{}", route.epoch)) {
             input type="hidden" name="request" value=(Uuid::now_v7());

@@ -14,7 +14,7 @@ use super::super::admin_client::AdminApi;
 use super::super::view::PageContext;
 use super::try_it::{FILE, INPUT, elements, shape};
 
-/// The page does not wait longer for another node.
+/// Timeout for fetching the sample from another node.
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// The form is part of every update of a model's page, so the field of a larger input stays empty.
 const INPUT_BYTES_MAX: usize = 16 << 10;
@@ -89,7 +89,7 @@ fn text(tensor: &Tensor, input: &Input) -> Option<String> {
     let word = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     Some(match tensor.datatype.as_str() {
         "BYTES" | "BOOL" if elements(tensor) == 1 => word(values.first()?),
-        // Only nested lists can say the lengths of several dynamic axes.
+        // Only nested lists can specify the lengths of several dynamic axes.
         _ if shape(tensor, values.len()) != input.shape => json(&input.shape)?.to_string(),
         "BYTES" => flat.to_string(),
         _ => values.iter().map(word).collect::<Vec<_>>().join(", "),

@@ -1,4 +1,5 @@
-//! "Try it": a form with the fields of a model's requests, the answers of its versions, and code that calls it.
+//! "Try it": a form with the fields of a model's requests, the predictions of its versions, and code that
+//! calls it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -34,13 +35,13 @@ const ELEMENTS_MAX: i64 = 64;
 const ELEMENTS_SHOWN_MAX: usize = 8;
 /// Longer values may break into lines.
 const NUMBER_BYTES_MAX: usize = 20;
-/// Versions that are asked together.
+/// Maximum number of versions that are queried together.
 const VERSIONS_MAX: usize = 8;
-/// Begins the names of fields with an input.
+/// Prefix of the names of fields with an input.
 pub(super) const INPUT: &str = "input.";
-/// In place of the type of an input that takes files.
+/// Pseudo-type of an input that takes files.
 pub(super) const FILE: &str = "file";
-/// Stands for each version. No version is called so.
+/// Selects all versions. No version can have this name.
 const EACH: &str = "*";
 /// Longer requests are not shown as a command.
 const COMMAND_BYTES_MAX: usize = 2_000;
@@ -48,7 +49,7 @@ const COMMAND_BYTES_MAX: usize = 2_000;
 type Fields = [(String, String)];
 
 struct TrialResponse {
-    /// The version that was asked; empty if the route chose it.
+    /// The version that was requested; empty if the route chose it.
     version: String,
     took: Duration,
     said: Result<TrialOutput, String>,
@@ -126,7 +127,7 @@ pub(super) fn form(model: &Model, inputs: &[Tensor], fields: &Fields, view: &Pag
     }
     let chosen = fields.iter().find(|(name, _)| name == "version").map_or(EACH, |(_, value)| value.as_str());
     html! {
-        // The page never changes a form that is there, so other inputs need another id.
+        // Live updates never change an existing form, so different inputs need a new id.
         @let encoding = inputs.iter().any(|input| input.datatype == FILE).then_some("multipart/form-data");
         form method="post" enctype=[encoding] action=(view.link(&["models", name, "try"])) id=(format!("try-{}-{}", version.ordinal, inputs.len())) {
             div.fields {
@@ -220,14 +221,15 @@ fn typed(tensor: &Tensor, sent: Option<&str>) -> Result<Option<String>, String> 
     Ok(Some(list))
 }
 
-/// A word as JSON: numbers as they are, all else as text, which the model refuses by name.
+/// Converts a word to JSON: a number stays a number, and anything else becomes a string, which the model
+/// rejects with an error that names the input.
 fn element(word: &str) -> String {
     let is_plain =
         serde_json::from_str::<Value>(word).is_ok_and(|value| value.is_number() || value.is_boolean());
     if is_plain || python_json::named(word).is_some() { word.to_owned() } else { json!(word).to_string() }
 }
 
-/// The last axis of any length takes what was typed, and the others have the length 1.
+/// The last dynamic axis is sized to fit the typed values, and the others have length 1.
 pub(super) fn shape(tensor: &Tensor, count: usize) -> Vec<i64> {
     let fixed: i64 = tensor.shape.iter().filter(|length| **length > 0).product();
     let last = tensor.shape.iter().rposition(|length| *length < 0);
@@ -249,7 +251,7 @@ pub(super) fn request(inputs: &[Tensor], fields: &Fields) -> Result<(ModelInferR
         let Some(data) = typed(tensor, sent(fields, tensor)).map_err(invalid)? else { continue };
         let list: Vec<Value> =
             python_json::from_slice(data.as_bytes()).map_err(|error| invalid(error.to_string()))?;
-        // Nested lists say the shape.
+        // Nested lists specify the shape.
         let written = (!list.iter().any(Value::is_array)).then(|| shape(tensor, list.len()));
         let value = Value::Array(list);
         let read = match written.clone() {
@@ -382,7 +384,7 @@ fn row(answer: &TrialResponse, names: &[&str], view: &PageContext) -> Markup {
     }
 }
 
-/// The page with the answers beside the form.
+/// The page with the predictions next to the form.
 fn show(model: &Model, inputs: &[Tensor], fields: &Fields, answers: &Markup, view: &PageContext) -> Markup {
     html! {
         div.lead { div {
@@ -440,7 +442,7 @@ pub(crate) async fn submit(
     Ok(layout::page(&visit.view, &name, false, &show(&model, inputs, &fields, &answers, &visit.view)))
 }
 
-/// The versions that the form means. An empty one is left to the route.
+/// The versions that the form selects. An empty one is left to the route.
 fn asked(model: &Model, fields: &Fields) -> Vec<String> {
     let chosen = fields.iter().find(|(name, _)| name == "version").map_or("", |(_, value)| value.as_str());
     let each: Vec<String> = loaded(model).map(|version| version.label.clone()).collect();

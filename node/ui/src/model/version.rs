@@ -1,5 +1,4 @@
-//! `/ui/models/{model}/versions/{label}`: where a version came from, what runs it, what it takes, where it is loaded,
-//! and what has gone wrong with it.
+//! `/ui/models/{model}/versions/{label}`: a version's source, engine, signature, placement and errors.
 
 use axum::extract::Path;
 use maud::{Markup, html};

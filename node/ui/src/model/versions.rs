@@ -1,4 +1,4 @@
-//! The versions of a model: who pushed them, where they are loaded, and how they answer.
+//! The versions of a model: who pushed them, where they are loaded, and their request metrics.
 
 use maud::{Markup, html};
 use starling_control::units::format_bytes;
@@ -27,15 +27,15 @@ pub(super) struct VersionRow {
     pub(super) phase: String,
     pub(super) reason: String,
     pub(super) nodes: usize,
-    /// It is unloaded until the next request.
+    /// Whether the version is unloaded until the next request.
     pub(super) is_idle: bool,
-    /// Nodes that should have it.
+    /// Nodes that should have the version loaded, but do not.
     pub(super) missing_on: Vec<VersionAbsence>,
-    /// For each process that runs it; 0 for no limit.
+    /// Memory limit for each process that runs the version; 0 for no limit.
     pub(super) max_memory_bytes: u64,
-    /// Of the requests, in millionths.
+    /// Share of the traffic, in millionths.
     pub(super) weight_ppm: u32,
-    /// Of the plotted time.
+    /// Error rate over the plotted time.
     pub(super) failed: Option<f64>,
     pub(super) fails: bool,
     pub(super) p50_micros: Option<f64>,

@@ -1,4 +1,4 @@
-//! Reads the answer to a query, as far as a page can show it.
+//! Reads as much of a query result as a page can show.
 
 use std::fmt;
 
@@ -12,21 +12,21 @@ use starling_proto::admin::QueryResponse;
 use starling_proto::admin::query_response::{Column, Header, Part};
 use tonic::Status;
 
-/// Bytes of an answer that are read. The rest is for files.
+/// Maximum number of result bytes to read. The rest is available as a download.
 const BYTES_MAX: usize = 4 << 20;
 
 #[derive(Debug, Default)]
 pub(super) struct QueryResult {
     /// Number of all rows.
     pub(super) count: u64,
-    /// Remarks on rows that may be missing.
+    /// Notes on rows that may be missing.
     pub(super) notes: Vec<String>,
     pub(super) columns: Vec<Column>,
     /// The first rows, with a cell for each column.
     pub(super) rows: Vec<Vec<Value>>,
 }
 
-/// Cells of a row in their order, since an answer may have two columns of one name.
+/// Cells of a row in their order, since a result may have two columns of one name.
 struct Row(Vec<Value>);
 
 impl<'de> Deserialize<'de> for Row {
@@ -53,7 +53,7 @@ impl<'de> Deserialize<'de> for Row {
     }
 }
 
-/// Reads an answer in JSON.
+/// Reads a result in JSON.
 pub(super) async fn read(
     mut parts: impl Stream<Item = Result<QueryResponse, Status>> + Unpin,
 ) -> Result<QueryResult, Status> {

@@ -1,5 +1,5 @@
-//! Finds lines over time in the answer to a query: its first column is a time, texts name the lines, and
-//! numbers are their values.
+//! Extracts time series from a query result: the first column is a time, string columns name the series, and
+//! numeric columns are their values.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,9 +11,9 @@ use super::answer::{QueryResult, moment};
 use crate::plot::{Plot, PlotLine};
 use crate::view::PageContext;
 
-/// Most steps of a plot.
+/// Maximum number of steps of a plot.
 const STEPS_MAX: i64 = 2_000;
-/// Most plots, and most lines of each.
+/// Maximum number of plots, and of lines in each.
 const PLOTS_MAX: usize = 3;
 const LINES_MAX: usize = 6;
 
@@ -25,7 +25,7 @@ struct Plotted {
     lines: Vec<(String, Vec<Option<f64>>)>,
 }
 
-/// Times with equal distances, in seconds.
+/// Evenly spaced times, in seconds.
 #[derive(Debug, Clone, Copy, PartialEq)]
 struct Steps {
     from: i64,
@@ -34,7 +34,7 @@ struct Steps {
 }
 
 impl Steps {
-    /// `None` if the times are no steps, as in a list of requests.
+    /// `None` if the times are not evenly spaced, as in a list of requests.
     fn new(times: &[i64]) -> Option<Self> {
         let times: BTreeSet<i64> = times.iter().copied().collect();
         let from = *times.first()?;
@@ -67,7 +67,7 @@ fn found(answer: &QueryResult) -> Option<(Steps, Vec<Plotted>)> {
             let name: Vec<String> = names.iter().filter_map(|name| row.get(*name)).map(named).collect();
             let line = lines.entry(name.join(" ")).or_insert_with(|| vec![None; steps.count as usize]);
             let place = line.get_mut(((time - steps.from) / steps.step) as usize)?;
-            // Several rows of one time and name are no line.
+            // Several rows with the same time and name do not form a series.
             if place.is_some() {
                 return None;
             }
@@ -90,7 +90,7 @@ fn named(cell: &Value) -> String {
     }
 }
 
-/// Plots of an answer over time, and nothing for other answers.
+/// Plots a result that is a time series. Renders nothing for other results.
 pub(super) fn show(answer: &QueryResult, view: &PageContext) -> Markup {
     let Some((steps, plots)) = found(answer) else { return Markup::default() };
     html! { @for plotted in &plots { (plot(steps, plotted, view)) } }

@@ -1,5 +1,5 @@
-//! `/ui/query?sql=…`: asks the inference log, and shows the answer as a table, and as lines if its first
-//! column is a time. The question stands in the address, so that people can send it to each other.
+//! `/ui/query?sql=…`: queries the inference log, and shows the result as a table, and as a plot if its first
+//! column is a time. The query is in the URL, so that users can share it.
 
 mod answer;
 mod lines;
@@ -29,9 +29,9 @@ use super::{layout, parts};
 use answer::QueryResult;
 use tables::QueryTables;
 
-/// Most rows that are shown. The others are in the files.
+/// Maximum number of rows that are shown. The others are in the files.
 const ROWS_MAX: usize = 1_000;
-/// Most characters of a cell that are shown.
+/// Maximum number of characters of a cell that are shown.
 const CHARACTERS_MAX: usize = 500;
 
 /// Names, formats and media types of files.
@@ -48,12 +48,13 @@ struct QueryPage {
 
 enum QueryState {
     Nothing,
-    /// A link from another site filled the form. The query runs only if somebody says so.
+    /// A link from another site filled the form. The query runs only if the user confirms it.
     Elsewhere,
     Answered(Result<QueryResult, Status>, Duration),
 }
 
-/// Whether the person asks themselves. Other sites can link to this page too, also by way of the sign-in page.
+/// Whether the user initiated the request. Other sites can link to this page too, also by way of the sign-in
+/// page.
 pub(super) fn is_own(headers: &HeaderMap) -> bool {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let from = text("referer").and_then(|from| from.parse::<Uri>().ok());
@@ -62,7 +63,7 @@ pub(super) fn is_own(headers: &HeaderMap) -> bool {
     }
     match text("sec-fetch-site") {
         Some(site) => ["same-origin", "none"].contains(&site),
-        // Browsers send the site only under TLS and to this machine.
+        // Browsers send `Sec-Fetch-Site` only over TLS and to this machine.
         None => from.is_some_and(|from| from.authority().map(|host| host.as_str()) == text("host")),
     }
 }
@@ -198,11 +199,11 @@ pub(super) async fn page(visit: PageRequest, headers: HeaderMap) -> Page {
     };
     let (asked, tables) = tokio::join!(answered, tables::gather(api));
     let content = show(&QueryPage { asked, tables }, view);
-    // The query does not run again by itself.
+    // The query does not refresh automatically.
     Ok(layout::page(view, "SQL", false, &content))
 }
 
-/// The whole answer as a file. It is passed on in pieces, since it may be larger than the memory.
+/// The complete result as a file. It is passed on in chunks, since it may be larger than the memory.
 pub(super) async fn file(
     visit: PageRequest,
     Path(name): Path<String>,
@@ -219,7 +220,7 @@ pub(super) async fn file(
     }
     let mut parts =
         api.query(QueryRequest { sql: sql.to_owned(), format: format.into(), keep_nan: false }).await?;
-    // The first part has no bytes. A mistake in the query comes in its place.
+    // The first part has no bytes. If the query is invalid, its error arrives instead.
     parts.try_next().await?;
     let chunks = parts.filter_map(|part| ready(chunk(part)));
     let head = [

@@ -73,7 +73,7 @@ const EVENTS: [(&str, &str); 6] = [
 /// Models whose tables are shown.
 const MODELS_MAX: usize = 20;
 
-/// Titles and queries for those who do not know yet what to ask.
+/// Example queries with their titles.
 const EXAMPLES: [(&str, &str); 5] = [
     (
         "Requests per minute",
@@ -132,7 +132,7 @@ pub(super) struct QueryTables {
     others: usize,
 }
 
-/// The query in the form of a page that was asked for nothing.
+/// The query that the form shows by default.
 pub(super) const FIRST: &str = EXAMPLES[0].1;
 
 /// Tables of the models that are recorded, and those of all models. Empty if nothing is recorded.
@@ -175,7 +175,7 @@ fn of_model(model: &Model) -> QueryTable {
     table
 }
 
-/// A name as SQL reads it.
+/// Formats a name as an SQL identifier.
 fn quoted(name: &str) -> String {
     let is_plain = name.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_')
         && !name.starts_with(|letter: char| letter.is_ascii_digit());

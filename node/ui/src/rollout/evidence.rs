@@ -17,7 +17,7 @@ use super::super::plot::{Plot, PlotLine};
 use super::super::view::PageContext;
 use super::stable;
 
-/// Most values of a plot.
+/// Maximum number of values of a plot.
 const VALUES_MAX: usize = 120;
 
 pub(super) fn show(
@@ -224,7 +224,7 @@ pub(super) fn plot(
     Some(plot.show(view))
 }
 
-/// The points at equal distances in time: each is the newest until then.
+/// Resamples the points at even intervals, each with the newest value up to its time.
 fn evenly(points: &[GatePoint], steps: usize) -> Vec<GatePoint> {
     let (Some(first), Some(last)) = (points.first(), points.last()) else { return Vec::new() };
     let span = last.unix_us.saturating_sub(first.unix_us);
@@ -236,8 +236,8 @@ fn evenly(points: &[GatePoint], steps: usize) -> Vec<GatePoint> {
     (0..=steps).map(at).collect()
 }
 
-/// The bounds of the points. The first are so wide that nothing else could be seen beside them, so the values,
-/// the limit and the newest bounds say how far the plot reaches. An absent bound is the value itself.
+/// Clips the confidence bounds. The first intervals are so wide that they would hide everything else, so the
+/// values, the limit and the newest bounds determine the plot's range. An absent bound is the value itself.
 fn clipped(points: &[GatePoint]) -> Vec<(f64, f64)> {
     let bounds = |point: &GatePoint| (point.lower.unwrap_or(point.value), point.upper.unwrap_or(point.value));
     let Some(last) = points.last() else { return Vec::new() };

@@ -15,11 +15,11 @@ use super::super::formatting::{moment, weight};
 use super::super::parts::heading;
 use super::super::view::PageContext;
 
-/// Most events that are shown.
+/// Maximum number of events that are shown.
 const SHOWN_MAX: usize = 50;
 
-/// Events of rollouts by revision, which changes with each event. So the files are read once for each, and not
-/// whenever somebody looks.
+/// Events of rollouts by revision, which changes with each event. So the files are read once for each, and
+/// not for every page view.
 pub(crate) type RolloutHistoryCache = BoundedCache<u64, Arc<Vec<RolloutHappening>>, 100>;
 
 pub(super) async fn gather(api: &AdminApi, rollout: &Rollout) -> Result<Arc<Vec<RolloutHappening>>, Status> {

@@ -1,5 +1,4 @@
-//! `/ui/rollouts/{rollout}`: where a rollout stands, what its gates saw, how its versions do, what happened, and
-//! what people may do.
+//! `/ui/rollouts/{rollout}`: a rollout's status, gate values, version metrics, history and actions.
 
 mod evidence;
 mod experiment;
@@ -28,11 +27,11 @@ use super::view::PageContext;
 
 pub(super) use history::RolloutHistoryCache;
 
-/// Time for the leader to answer. `page.js` gives up after ten seconds.
+/// Timeout for the leader's response. `page.js` gives up after ten seconds.
 const PATIENCE: Duration = Duration::from_secs(4);
 const NO_QUORUM: &str = "this node cannot reach a quorum";
 
-/// A rollout with the answers of all calls. A call that failed leaves its error.
+/// A rollout with the responses of all calls. A call that failed leaves its error.
 struct RolloutData {
     rollout: Rollout,
     gates: Result<GateHistoryResponse, Status>,
@@ -63,7 +62,7 @@ async fn gather(api: &AdminApi, name: &str) -> Result<RolloutData, Status> {
     })
 }
 
-/// How the rollout stands as the leader knows it, or else as this node does.
+/// Fetches the rollout's status from the leader, or else from the local state.
 async fn standing(api: &AdminApi, name: &str) -> Result<Rollout, Status> {
     let asked = |stale| api.get_rollout(GetRolloutRequest { name: name.to_owned(), stale });
     let problem = if api.is_cut_off {
@@ -84,7 +83,7 @@ async fn in_time<T>(answer: impl Future<Output = Result<T, Status>>) -> Result<T
     tokio::time::timeout(PATIENCE, answer).await.unwrap_or_else(late)
 }
 
-/// The version that is tried beside the stable one; empty for experiments with several arms.
+/// The version that is compared with the stable one; empty for experiments with several arms.
 fn candidate(rollout: &Rollout) -> &str {
     match rollout.spec.as_ref().and_then(|spec| spec.strategy.as_ref()) {
         Some(Strategy::BlueGreen(plan)) => &plan.to,
@@ -163,7 +162,7 @@ fn lead(rollout: &Rollout, findings: &[Finding], view: &PageContext) -> Markup {
     }
 }
 
-/// Shows the next step and the condition that it waits for. A rollout that stands still has none.
+/// Shows the next step and the condition that it waits for. A rollout that is not running has none.
 fn next(rollout: &Rollout) -> Markup {
     let next = if rollout.phase() == RolloutPhase::Running { rollout.next.as_ref() } else { None };
     html! {

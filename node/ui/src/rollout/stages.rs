@@ -11,10 +11,10 @@ use super::super::formatting::{moment, weight};
 use super::super::view::PageContext;
 use super::candidate;
 
-/// More steps would not fit on a telephone.
+/// More steps would not fit on a phone.
 const SHOWN_MAX: usize = 6;
 
-/// Nothing for rollouts with a single stage: what it waits for says more.
+/// Nothing for rollouts with a single stage: its next step is more informative.
 pub(super) fn show(rollout: &Rollout, happened: &[RolloutHappening], view: &PageContext) -> Markup {
     let count = rollout.stages.len();
     let present = rollout.stage as usize;
@@ -45,7 +45,7 @@ pub(super) fn show(rollout: &Rollout, happened: &[RolloutHappening], view: &Page
 enum StageState {
     Done,
     Present,
-    /// Also the stage in which the rollout was taken back.
+    /// Also the stage in which the rollout was rolled back.
     Open,
 }
 
@@ -82,7 +82,7 @@ pub(super) fn weight_of(stage: &RolloutStage, version: &str) -> u32 {
     stage.weights.iter().find(|weighted| weighted.version == version).map_or(0, |found| found.weight_ppm)
 }
 
-/// When the rollout came to a stage. `happened` has the newest events first.
+/// The time at which the rollout entered a stage. `happened` has the newest events first.
 fn entered(happened: &[RolloutHappening], place: usize) -> Option<Timestamp> {
     let came = happened.iter().find(|happening| happening.stage.is_some_and(|stage| stage as usize == place));
     moment(came?.wall_time_us)

@@ -1,5 +1,5 @@
-//! Offers the actions on a rollout. Each form names the revision that they saw, so that nobody changes what
-//! somebody else has changed meanwhile.
+//! Offers the actions on a rollout. Each form includes the revision that the user saw, so that it cannot
+//! overwrite a concurrent change.
 
 use axum::extract::{Form, Path};
 use maud::{Markup, html};
@@ -20,7 +20,7 @@ use super::history::weights;
 use super::stages::weight_of;
 use super::{candidate, stable};
 
-/// A change that fits how the rollout stands.
+/// An action that the rollout's state allows.
 #[derive(Debug, PartialEq, Eq)]
 struct Offer {
     /// In the address and in the command, such as `pause`.
@@ -71,7 +71,7 @@ pub(super) fn actions(rollout: &Rollout, findings: &[Finding], view: &PageContex
 fn offers(rollout: &Rollout) -> Vec<Offer> {
     let stable = stable(rollout);
     if rollout.phase() == RolloutPhase::Finished {
-        // Only a promotion has changed the route for good.
+        // Only a promotion has changed the route permanently.
         let undo = (rollout.ending() == RolloutEnding::Promoted).then(|| Offer {
             verb: "undo",
             call: "UndoRollout",
@@ -185,7 +185,7 @@ pub(super) fn winner(rollout: &Rollout, arm: &RolloutVersion, view: &PageContext
 #[derive(Debug, Deserialize)]
 pub(crate) struct RolloutActionForm {
     request: String,
-    /// Of the rollout that the person saw.
+    /// Revision of the rollout that the user saw.
     revision: u64,
 }
 

@@ -1,4 +1,4 @@
-//! How the versions or arms of a rollout do.
+//! The metrics table for the versions or arms of a rollout.
 
 use maud::{Markup, html};
 use starling_api::rollout_text::number;
@@ -26,7 +26,7 @@ impl Row<'_> {
     }
 }
 
-/// A column of numbers that orders nothing.
+/// A numeric column that is not sortable.
 fn numbers<'a>(
     title: &'static str,
     class: &'static str,

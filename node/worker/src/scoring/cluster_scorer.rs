@@ -29,7 +29,7 @@ use crate::ScoringError;
 /// A node runs 64 requests of each call at the same time. More calls would fill the queue of a model, where
 /// the requests of others wait too.
 const CONNECTIONS_MAX: usize = 4;
-/// Most versions whose signatures are remembered.
+/// Maximum number of versions whose signatures are remembered.
 const SIGNATURES_MAX: usize = 64;
 const ROUTING_KEY_BYTES_MAX: usize = 1_024;
 /// Time after which the schema is fetched again, to notice new fields that cause no refusal.
@@ -51,7 +51,7 @@ pub struct ClusterScorer {
     unconfirmed: Mutex<HashSet<String>>,
     /// By the ordinal of a version.
     ranks: HashMap<String, Arc<OutputRanks>>,
-    /// Requests of one group are counted together, once their answers are written.
+    /// Requests of one group are counted together, once their responses are written.
     group: String,
 }
 
@@ -85,12 +85,12 @@ impl ClusterScorer {
         Ok(cluster)
     }
 
-    /// One for each part of a batch. The parts are answered at the same time.
+    /// One for each part of a batch. The parts are scored at the same time.
     pub(super) fn connections(&self) -> &[Channel] {
         &self.connections
     }
 
-    /// Returns whether messages are read differently now.
+    /// Returns whether the schema has changed how messages are read.
     async fn fetch_schema(&mut self) -> Result<bool, ScoringError> {
         self.schema_fetched = Instant::now();
         let request = RequestSchemaRequest { model: self.model.clone(), version: self.version.clone() };
@@ -117,7 +117,7 @@ impl ClusterScorer {
     /// Begins a new group. Requests of the group before it are not counted any more.
     pub(super) async fn begin_group(&mut self) {
         if self.schema_fetched.elapsed() >= SCHEMA_TTL {
-            // If it fails, so do the calls.
+            // If this fetch fails, the calls that follow fail too.
             let _ = self.fetch_schema().await;
         }
         self.group = connection::new_request_id();
@@ -172,8 +172,8 @@ impl ClusterScorer {
         Ok(ranks)
     }
 
-    /// Ends the group. The future has its requests counted and logged. The connections may lead to different nodes, and
-    /// each counts the requests that it has answered.
+    /// Ends the group. The returned future makes the nodes count and log its requests. The connections may
+    /// lead to different nodes, and each counts the requests that it has answered.
     pub(super) fn count_group(&mut self) -> impl Future<Output = Result<(), String>> + Send + use<> {
         let request = CountRequest { group: std::mem::take(&mut self.group) };
         let count = |connection: &Channel| {
@@ -193,7 +193,7 @@ impl ClusterScorer {
         request.model_name.clone_from(&self.model);
         request.model_version.clone_from(&self.version);
         request.parameters.insert(COUNT_WITH.to_owned(), InferParameter::text(self.group.clone()));
-        // The stream decides how long an answer may take, not the message.
+        // The stream decides how long a response may take, not the message.
         request.parameters.remove("timeout");
         match self.on_outage {
             OnOutage::Wait => request.parameters.remove(DEFAULT_ON_OUTAGE),

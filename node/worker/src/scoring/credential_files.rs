@@ -21,7 +21,7 @@ impl CredentialFiles {
         }
     }
 
-    /// Properties with a mistake are no change: the stream goes on with those that it has.
+    /// Invalid properties do not count as a change: the stream keeps its current ones.
     pub fn have_changed(&mut self) -> bool {
         let now = read(self.properties.as_deref());
         if let (Err(reason), false) = (&now, self.has_warned) {

@@ -35,9 +35,9 @@ pub struct ModelFile {
     pub path: PathBuf,
     /// The temporary folder that holds the file, if it was downloaded.
     pub folder: Option<TempDir>,
-    /// Whether the model may run here if it is code.
+    /// Whether the model may run here if it contains code.
     pub may_be_code: bool,
-    /// Most rows in one call, in the place of the version's setting.
+    /// Maximum number of rows in one call, instead of the version's setting.
     pub max_batch: Option<u32>,
     /// Without it, a remote version is refused.
     pub remote: Option<RemoteAccess>,
@@ -158,7 +158,7 @@ impl LocalScorer {
         self.tensors(adapted.and_then(|()| self.model.infer_converted_rows(request)))
     }
 
-    /// Warns if rows are not batched, and says how to change that.
+    /// Warns if rows are not batched, and explains how to change that.
     pub fn check_batching(&self, warn: impl FnOnce(&str)) {
         match self.model.undeclared() {
             Some(reason) => warn(&format!(
@@ -171,7 +171,7 @@ impl LocalScorer {
         }
     }
 
-    /// Returns the inputs of a row with made-up values. `None` if an input is too large for that.
+    /// Returns the inputs of a row with synthetic values. `None` if an input is too large for that.
     pub fn synthetic_row(&self) -> Option<Vec<Tensor>> {
         let tensor = |TableInput { name, shape, raw }: TableInput| {
             let element = self.inputs.iter().find(|input| input.name == name)?.element;
@@ -180,7 +180,7 @@ impl LocalScorer {
         self.model.synthetic_row()?.into_iter().map(tensor).collect()
     }
 
-    /// Returns the answers that a node would give.
+    /// Returns the responses that a node would give.
     pub fn infer_all(&self, requests: Vec<ModelInferRequest>) -> Vec<Result<ModelInferResponse, RunFailure>> {
         self.model.infer_all(requests).into_iter().map(|answer| answer.map_err(failure)).collect()
     }
@@ -197,7 +197,7 @@ impl LocalScorer {
         Ok(answers.collect())
     }
 
-    /// Nearly all answers of a model have the same classes, so the text is read only when it differs.
+    /// Nearly all responses of a model have the same classes, so the text is read only when it differs.
     fn class_names(&self, classes: &Arc<str>) -> Arc<[String]> {
         let mut known = self.classes.lock();
         if known.0 != *classes {
@@ -206,7 +206,7 @@ impl LocalScorer {
         Arc::clone(&known.1)
     }
 
-    /// Prepares explanations that compare answers with these rows. Blocking.
+    /// Prepares explanations that compare predictions with these rows. Blocking.
     pub fn explainer(
         &self,
         background: ModelInferRequest,
@@ -237,8 +237,8 @@ impl LocalScorer {
         Ok(to_wire(self.model.signature(), explainer, "", factors, top))
     }
 
-    /// False for integers or booleans that came as FP64 because of their gaps, and for missing texts that were marked
-    /// for another model which gets the same rows.
+    /// False for integers or booleans that were read as FP64 because of missing values, and for missing
+    /// strings that were marked for another model which gets the same rows.
     fn takes_as_it_is(&self, tensor: &Tensor) -> bool {
         let has_its_type = |input: &ColumnSpec| input.name == tensor.name && input.element == tensor.element;
         let is_marked = || tensor.raw.windows(MISSING_TEXT.len()).any(|bytes| bytes == MISSING_TEXT);

@@ -17,10 +17,10 @@ use starling_tensors::table_cells::row_axes;
 
 use super::{plain_values, table_request};
 
-/// Messages with yet other fields, or types of pass-through fields, get no table.
+/// Maximum number of layouts. Messages with further field sets or pass-through types get no table.
 const LAYOUTS_MAX: usize = 32;
 
-/// The fields of a message that are copied to its answer.
+/// The fields of a message that are copied to its response.
 pub(super) struct KeptFields {
     /// In ascending order.
     pub names: Arc<[String]>,
@@ -200,7 +200,7 @@ impl MessageTable {
         }
     }
 
-    /// Builds the answer message for each of these rows. `outputs` have one row for each.
+    /// Builds the response message for each of these rows. `outputs` have one row for each.
     pub(super) fn write(&self, rows: &[usize], outputs: &[Tensor]) -> Result<Vec<Vec<u8>>, String> {
         messages::write(&self.kept_names, rows.iter().map(|row| self.kept_values(*row)), outputs)
     }

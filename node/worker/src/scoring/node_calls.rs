@@ -1,5 +1,6 @@
-//! The calls in which a node gets messages. The form and the size of a message choose its call, and a failure never
-//! changes that: rows use `InferRows`, other requests `InferAll`, and large ones `ModelInfer`.
+//! The gRPC calls that send stream messages to a node. The form and the size of a message choose its call,
+//! and a failure never changes that: rows use `InferRows`, other requests `InferAll`, and large ones
+//! `ModelInfer`.
 
 use std::error::Error;
 use std::time::Duration;
@@ -23,15 +24,15 @@ use tonic::{Code, Status};
 
 /// A core of the node reads a call of `InferAll` as a whole, while others wait.
 const REQUESTS_BYTES: usize = 64 << 10;
-/// Most bytes of a request or a key in a call besides its own: the number of its field, and its length.
+/// Maximum protobuf overhead of a request or a key in a call: its field number and its length.
 const FIELD_BYTES: usize = 8;
-/// If nothing but refusals come for this long, the messages are given back and read again. A run has no limit here:
-/// the node ends it, and keepalive finds a node that is gone.
+/// If the node returns only refusals for this long, the messages are given back and read again. A run has no
+/// limit here: the node ends it, and keepalive finds a node that is gone.
 const REFUSED_FOR_MAX: Duration = Duration::from_secs(20);
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
 
-/// The answer to a message, or the reason why it will never have one.
+/// The response to a message, or the reason why it will never have one.
 pub(super) type MessageResult = Result<ModelInferResponse, String>;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -69,8 +70,8 @@ impl Retries {
     }
 }
 
-/// Repeats a call for those of `count` messages that it leaves open. An attempt gets their places, and returns those
-/// that are still open with the last reason.
+/// Retries a call for those of `count` messages that have no result yet. An attempt gets their indexes, and
+/// returns those that are still pending, with the last reason.
 async fn until_answered(
     count: usize,
     mut retries: Retries,
@@ -110,7 +111,7 @@ where
     }
 }
 
-/// An answer, or the reason for a refusal after which the message is sent again.
+/// A response, or the reason for a refusal after which the message is sent again.
 type Attempt = Result<MessageResult, String>;
 
 fn attempt_of(answer: ModelStreamInferResponse) -> Attempt {
@@ -125,7 +126,8 @@ fn attempt_of(answer: ModelStreamInferResponse) -> Attempt {
     }
 }
 
-/// Derives each message's outcome from the status of a call. `is_of_one` says that the call had a single message.
+/// Derives each message's outcome from the status of a call. `is_of_one` indicates that the call had a single
+/// message.
 fn attempt_of_call(status: &Status, has_answers: bool, is_of_one: bool) -> Result<Attempt, CallError> {
     let reason = status.message().to_owned();
     match status.code() {
@@ -138,7 +140,7 @@ fn attempt_of_call(status: &Status, has_answers: bool, is_of_one: bool) -> Resul
     }
 }
 
-/// Answers requests in their order.
+/// Runs requests in their order.
 pub(super) async fn answer_requests(
     connection: &Channel,
     requests: &[ModelInferRequest],
@@ -291,7 +293,7 @@ impl RowAnswers {
     }
 }
 
-/// The bytes that the rows of an `InferRows` call may take, if its request without any is like `one`.
+/// The bytes that the rows of an `InferRows` call may take, if the rest of its request is like `one`.
 pub(super) fn room_for_rows(one: &ModelInferRequest) -> usize {
     let contents: usize = one.raw_input_contents.iter().map(|raw| raw.len()).sum();
     // Lengths take more digits, and any input may get the parameter for missing strings.

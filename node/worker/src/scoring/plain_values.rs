@@ -49,8 +49,8 @@ pub(super) fn append(raw: &mut Vec<u8>, element: Element, value: Json<'_>) -> Op
     }
 }
 
-/// `next` gives the first value of a text, and the position of the comma after it. If a list holds strings, lists or
-/// objects, their first piece is refused.
+/// `next` gives the first value of a text, and the position of the comma after it. If a list holds strings,
+/// lists or objects, their first fragment is refused.
 fn each<'a, T, const BYTES: usize>(
     raw: &mut Vec<u8>,
     json: &'a str,
@@ -79,7 +79,7 @@ fn integer(json: &[u8]) -> Option<i64> {
     str::from_utf8(json).ok().filter(|text| *text != "-0")?.parse().ok()
 }
 
-/// The nearest FP64, or NaN for a gap. `None` also for an integer that it may not hold exactly.
+/// The nearest FP64, or NaN for a missing value. `None` also for an integer that it may not hold exactly.
 #[inline(always)]
 fn leading_float(values: &[u8]) -> Option<(f64, usize)> {
     let short = leading_decimal(values).filter(|(_, end)| &values[..*end] != b"-0");

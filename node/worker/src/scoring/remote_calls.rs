@@ -1,4 +1,4 @@
-//! Reaches the service of a remote version through a node, from a process that is none.
+//! Calls the service of a remote version through a node, from a worker or a command.
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -18,7 +18,8 @@ use tonic::{Code, Status};
 
 use crate::ScoringError;
 
-/// A service that is overloaded or down is asked again for this long. That is safe, because it has no side effects.
+/// A service that is overloaded or down is retried for this long. That is safe, because it has no side
+/// effects.
 const PATIENCE: Duration = Duration::from_secs(20);
 const PAUSES: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
 

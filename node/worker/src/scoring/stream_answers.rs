@@ -19,7 +19,7 @@ use super::table_request;
 
 const DECISION_HEADER: &str = "starling-decision";
 const DEFAULTS_HEADER: &str = "starling-defaults";
-/// Parameters of an answer, and the headers that pass them on.
+/// Parameters of a response, and the headers that pass them on.
 const HEADERS: [(&str, &str); 4] = [
     ("starling_version", "starling-version"),
     ("starling_decision", DECISION_HEADER),
@@ -28,20 +28,20 @@ const HEADERS: [(&str, &str); 4] = [
 ];
 
 pub(super) enum Form {
-    /// The fields of the message, with the answer.
+    /// The fields of the message, with the response.
     Row(KeptFields),
     /// The output tensors, for a row that a schema describes.
     Decoded,
-    /// An answer of the Open Inference Protocol.
+    /// A response of the Open Inference Protocol.
     Protocol,
     /// Only the contents of the outputs.
     Tensors,
 }
 
-/// A row of a message, with the answer to it.
+/// A row of a message, with the response to it.
 type Row = (KeptFields, ModelInferResponse);
 
-/// Writes the answer to each message, or the reason why it has none.
+/// Writes the response to each message, or the reason why it has none.
 pub(super) fn write(
     forms: Vec<Form>,
     answers: Vec<MessageResult>,
@@ -68,7 +68,7 @@ pub(super) fn write(
         Ok((Form::Tensors, answer)) => Some(in_tensors(&answer)),
         Err(reason) => Some(Outgoing::Refused(reason)),
     };
-    // `None` stands for a row.
+    // `None` represents a row.
     let others: Vec<Option<Outgoing>> = forms.into_iter().zip(answers).map(&mut finish).collect();
     let written = write_rows(&rows).into_iter().zip(&rows);
     let mut written = written.map(|(value, (_, answer))| outgoing(value, headers(answer)));
@@ -76,7 +76,7 @@ pub(super) fn write(
     others.into_iter().map(|other| other.or_else(|| written.next()).unwrap_or_else(not_written)).collect()
 }
 
-/// Writes the answers to similar rows together, which costs much less.
+/// Writes the responses to similar rows together, which costs much less.
 fn write_rows(rows: &[Row]) -> Vec<Result<Vec<u8>, String>> {
     let are_alike =
         |(one, answer): &Row, (next, other): &Row| one.names == next.names && answer.outputs == other.outputs;
@@ -89,12 +89,12 @@ fn write_alike(rows: &[Row]) -> Vec<Result<Vec<u8>, String>> {
     match outputs.and_then(|outputs| messages::write(&rows[0].0.names, kept, &outputs)) {
         Ok(answers) => answers.into_iter().map(Ok).collect(),
         Err(reason) if rows.len() == 1 => vec![Err(reason)],
-        // An odd answer must not spoil the others.
+        // One invalid response must not fail the others.
         Err(_) => rows.chunks(1).flat_map(write_alike).collect(),
     }
 }
 
-/// Joins answers to single rows, which have the same outputs, to one answer to all rows.
+/// Joins single-row responses that have the same outputs into one response for all rows.
 fn joined(rows: &[Row]) -> ModelInferResponse {
     let Some((_, first)) = rows.first() else { return ModelInferResponse::default() };
     let output = |output: &InferOutputTensor| {
@@ -159,8 +159,8 @@ fn headers(answer: &ModelInferResponse) -> Vec<(&'static str, String)> {
     HEADERS.iter().filter_map(header_of).collect()
 }
 
-/// Writes the answers to the rows of a table that ran together, without taking their response apart. `None` if it is
-/// another kind of response, or if some row cannot be written.
+/// Writes the responses for the rows of a table that ran together, without splitting their response. `None`
+/// if it is another kind of response, or if some row cannot be written.
 pub(super) fn write_together(table: &MessageTable, answers: &RowAnswers) -> Option<Vec<Outgoing>> {
     let RowAnswers { rows, result, decisions, defaults } = answers;
     if rows.len() <= 1 {
@@ -192,7 +192,7 @@ mod tests {
 
     use super::*;
 
-    /// The answer of a version that has this one output.
+    /// The response of a version that has this one output.
     fn answer(version: &str, output: &str, values: &[f32]) -> MessageResult {
         let parameter_choice = Some(ParameterChoice::StringParam(version.to_owned()));
         let output = InferOutputTensor {

@@ -1,4 +1,4 @@
-//! Answers messages through the cluster, which routes each by its key, or with a model that is loaded in this
+//! Scores messages through the cluster, which routes each by its key, or with a model that is loaded in this
 //! process.
 
 use std::collections::HashMap;
@@ -97,9 +97,9 @@ pub struct StreamScorer {
     pub has_left_out_fields: AtomicBool,
 }
 
-/// The request for one message, and the form of its answer.
+/// The request for one message, and the form of its response.
 struct Single {
-    /// Of the message, in its part of the batch.
+    /// Index of the message in its part of the batch.
     place: usize,
     request: ModelInferRequest,
     form: Form,
@@ -179,7 +179,7 @@ impl StreamScorer {
         }
     }
 
-    /// Adds what the signature of each version says about the outputs of decoded rows.
+    /// Adds the output ranks from each version's signature to decoded rows.
     fn with_ranks(&mut self, mut results: Vec<Outgoing>) -> Result<Vec<Outgoing>, String> {
         for result in &mut results {
             let Outgoing::Outputs(outputs) = result else { continue };
@@ -343,7 +343,7 @@ fn key_in(parameters: &HashMap<String, InferParameter>) -> &str {
     parameters.get("routing_key").and_then(InferParameter::as_text).unwrap_or_default()
 }
 
-/// Answers requests in their order. Those that were made from rows, and are alike, share their calls.
+/// Runs requests in their order. Those that were made from rows, and have the same schema, share their calls.
 async fn answer_singles(
     connection: &Channel,
     requests: Vec<ModelInferRequest>,

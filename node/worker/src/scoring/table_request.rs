@@ -1,4 +1,4 @@
-//! Converts tables to requests of the protocol, and answers to tensors.
+//! Converts tables to requests of the protocol, and responses to tensors.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -77,8 +77,9 @@ pub(crate) fn spec(name: &str, datatype: &str, shape: &[i64]) -> Result<ColumnSp
     Ok(ColumnSpec::new(name, element, shape))
 }
 
-/// Converts the tensors of a model's metadata, and adds what only the schema says about them. A server of an earlier
-/// release has no schema. Any version may answer, so gaps are sent, and that version accepts or refuses them.
+/// Converts the tensors of a model's metadata, and adds details from the schema. A server of an earlier
+/// release has no schema. Any version may serve the request, so missing values are sent, and that version
+/// accepts or refuses them.
 pub(crate) fn columns(
     tensors: &[TensorMetadata],
     schema: Option<&RequestSchema>,
@@ -98,8 +99,9 @@ pub(crate) fn columns(
     tensors.iter().map(column).collect()
 }
 
-/// Marks the first gap or fraction of the inputs whose type has none, as plain JSON does, so that a version which
-/// refuses it can name the row. A gap in an optional input is marked too, because NaN would replace its default.
+/// Marks the first missing value or fraction of the inputs whose type has none, as plain JSON does, so that a
+/// version which refuses it can name the row. A missing value in an optional input is marked too, because NaN
+/// would replace its default.
 fn mark_unusual_values<'a>(
     request: &mut ModelInferRequest,
     spec_of: impl Fn(&str) -> Option<&'a ColumnSpec>,
@@ -146,8 +148,8 @@ pub fn request(tensors: Vec<Tensor>) -> ModelInferRequest {
     request
 }
 
-/// Returns the outputs, with the classes that columns of probabilities stand for. Pass-through fields are left
-/// out, because tables and messages copy their own.
+/// Returns the outputs, with the classes that columns of probabilities represent. Pass-through fields are
+/// left out, because tables and messages copy their own.
 pub(crate) fn outputs(answer: ModelInferResponse) -> Result<Vec<Tensor>, String> {
     let outputs = answer.outputs.into_iter().zip(answer.raw_output_contents);
     let outputs = outputs.filter(|(output, _)| !output.parameters.contains_key(KEPT_PARAMETER));
@@ -166,7 +168,7 @@ pub(crate) fn outputs(answer: ModelInferResponse) -> Result<Vec<Tensor>, String>
     outputs.map(tensor).collect()
 }
 
-/// Reads the JSON list of classes that stands beside probabilities.
+/// Reads the JSON list of classes that accompanies probabilities.
 pub fn class_names(classes: &str) -> Arc<[String]> {
     respond::class_names(classes).into()
 }

@@ -1,4 +1,4 @@
-//! `SteerAutomation` starts a run of an automation, pauses it, or lets it go on. Webhooks start runs too.
+//! `SteerAutomation` starts a run of an automation, pauses it, or resumes it. Webhooks start runs too.
 
 use std::sync::Arc;
 
@@ -24,9 +24,9 @@ use super::{AdminService, Caller, lists, resource_permissions, resources};
 use crate::servers::Node;
 use crate::servers::auth_context::AuthContext;
 
-/// A run goes on, and one more may wait for its end.
+/// One run may be in progress, and one more may be queued.
 const RUNS_OPEN_MAX: usize = 2;
-/// Most automations that start each other by webhooks.
+/// Maximum number of automations that start each other by webhooks.
 const PATH_MAX: usize = 8;
 
 pub(super) async fn steer(
@@ -99,7 +99,7 @@ impl AdminService {
     }
 }
 
-/// Begins a run, unless one waits already, which will do the same.
+/// Starts a run, unless an equivalent one is already queued.
 fn start(automation: &Arc<Resource>, run: AutomationRun) -> Result<(String, Option<DetailUpdate>), Status> {
     let name = &automation.key.name;
     if let Some(pause) = pause_of(automation) {

@@ -17,7 +17,7 @@ use crate::servers::Node;
 use crate::servers::errors::propose_status;
 use crate::servers::health::not_ready_reason;
 
-/// Also answers without a quorum, since it is needed most then.
+/// Also works without a quorum, since it is needed most then.
 pub(super) async fn status(node: Arc<Node>) -> Result<ClusterStatusResponse, Status> {
     let running = node.running()?;
     let consensus = &running.consensus;
@@ -108,7 +108,7 @@ pub(super) async fn verify(
     Ok(ClusterVerifyResponse { checkpoint_index: index.get(), equal: equal(&digests), digests })
 }
 
-/// Asks a node to verify its model files, and notes the versions with damaged files.
+/// Asks a node to verify its model files, and notes the versions with corrupt files.
 async fn check_files(artifacts: &ArtifactStore, models: &Models, node: &mut NodeDigest) {
     let versions =
         || models.iter().flat_map(|model| model.versions.values().map(move |version| (model, version)));
@@ -130,7 +130,7 @@ async fn check_files(artifacts: &ArtifactStore, models: &Models, node: &mut Node
     }
 }
 
-/// Whether every node has answered, with the same digest.
+/// Whether every node has responded, with the same digest.
 fn equal(digests: &[NodeDigest]) -> bool {
     let Some(first) = digests.first() else { return false };
     digests.iter().all(|node| node.error.is_empty() && node.digest == first.digest)

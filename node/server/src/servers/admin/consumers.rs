@@ -1,5 +1,5 @@
-//! Finds what other classes or columns in a new version's outputs would do to those who read them: callers, ranking,
-//! quality, explanations, jobs and streams.
+//! Checks how changed classes or columns in a new version's outputs would affect their consumers: callers,
+//! ranking, quality, explanations, jobs and streams.
 
 use starling_control::explanations::{ClassLabel, Factors};
 use starling_control::jobs::Job;
@@ -242,7 +242,8 @@ impl Findings {
     }
 }
 
-/// Whether `after` has the class of this column in another one. Mere numbers say nothing.
+/// Whether `after` has the class of this column in another one. Classes that are only numbered give no
+/// evidence.
 fn has_moved(before: &[String], after: &[String], column: usize) -> bool {
     position_of(after, &before[column]).is_some_and(|found| found != column)
         && !are_numbered(before)

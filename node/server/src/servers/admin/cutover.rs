@@ -1,6 +1,7 @@
-//! Names what the callers of a service would notice of a local version. It calls neither of them, because the service may
-//! have side effects, and the version may not be pushed yet. The contract's blank request goes through the real reader
-//! instead, and blank outputs go through the real writer.
+//! Lists the differences that callers would notice if a local version replaced their service. It calls
+//! neither of them, because the service may have side effects, and the version may not be pushed yet. The
+//! contract's blank request goes through the real reader instead, and blank outputs go through the real
+//! writer.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use super::new_inputs::listed;
 use crate::servers::node::RunningNode;
 use crate::servers::rest::rows::preview;
 
-/// Most elements of all blank outputs. A contract has far fewer.
+/// Maximum number of elements of all blank outputs. A contract has far fewer.
 const ELEMENTS_MAX: usize = 1 << 20;
 /// The blank value of a JSON text. It matches any list or object.
 const ANY_JSON: &str = r#"["*"]"#;
@@ -41,7 +42,7 @@ pub(super) fn warning(
         Some(contract) => {
             let mut found = differences(state, model, contract, candidate);
             if contract.is_inherited() {
-                // Callers are used to these.
+                // Callers already get these differences from the live version.
                 let known = differences(state, model, contract, live);
                 found.retain(|difference| !known.contains(difference));
             }

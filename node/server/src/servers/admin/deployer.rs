@@ -1,5 +1,5 @@
-//! Pushes versions and starts rollouts for automations, in the same way as for people. Events name the automation as
-//! the one who did it.
+//! Pushes versions and starts rollouts for automations, in the same way as for users. Events name the
+//! automation as the principal.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -212,7 +212,7 @@ async fn options_of(
     read.await.map_err(io::Error::other).flatten().map_err(|error| unreadable(error.to_string()))
 }
 
-/// The options without the facts about the live version's file that do not hold for the new one.
+/// Returns the inherited options without those that do not apply to the new file.
 async fn confirmed(
     node: &Node,
     caller: &Caller,

@@ -22,7 +22,7 @@ use crate::servers::Node;
 /// Time limit of the call, which is the longest that a query may have.
 pub(super) const TIMEOUT: Duration = Duration::from_mins(10);
 const LAST_DEFAULT: Duration = Duration::from_hours(24);
-/// Longer periods are cut to this length, which SQL can still subtract from a time.
+/// Longer periods are capped to this length, which SQL can still subtract from a time.
 const PERIOD_MAX: Duration = Duration::from_hours(50 * 365 * 24);
 
 /// `read_timeout` limits the wait for the leader.

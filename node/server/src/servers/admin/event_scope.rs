@@ -1,4 +1,4 @@
-//! Takes out of an event what a token for some models may not see. Pure.
+//! Removes the parts of an event that a model-scoped token may not see. Pure.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Describes events for people, and names what they are about. Pure.
+//! Formats events as human-readable text, and lists the objects that they concern. Pure.
 
 use std::borrow::Cow;
 
@@ -31,7 +31,7 @@ pub(super) fn describe(event: &Event, before: Option<&Weights>, label: &dyn Fn(O
     }
 }
 
-/// Names the things that an event is about, such as `rollout/eta-v5` and `model/eta`, the closest first.
+/// Names the objects that an event is about, such as `rollout/eta-v5` and `model/eta`, the closest first.
 pub(super) fn about(event: &Event, state: &State) -> Vec<String> {
     let model = model_of(event, state).map(|model| format!("model/{model}"));
     let things: Vec<String> = match event {
@@ -252,7 +252,7 @@ fn of_route(event: &RouteEvent, before: Option<&Weights>, label: &dyn Fn(Ordinal
     }
 }
 
-/// Uses the words of `starling rollout history`.
+/// Uses the wording of `starling rollout history`.
 fn of_rollout(event: &RolloutEvent, label: &dyn Fn(Ordinal) -> String) -> String {
     let (happened, reason): (Cow<'_, str>, &str) = match event {
         RolloutEvent::RolloutStarted { .. } => ("started".into(), ""),

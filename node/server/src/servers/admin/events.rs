@@ -24,11 +24,11 @@ use crate::servers::scope::Scope;
 
 /// Number of events that are read at a time.
 const PAGE: usize = 256;
-/// Most events that wait for a slow client.
+/// Maximum number of events that wait for a slow client.
 const WAITING_MAX: usize = 256;
-/// Most events of an answer that goes backwards.
+/// Maximum number of events returned by a backward search.
 const NEWEST_MAX: usize = 1_000;
-/// Number of files that are searched for the weights before the oldest event of an answer.
+/// Number of files that are searched for the weights before the oldest event of a response.
 const FILES_BEFORE_MAX: usize = 2;
 
 pub(super) fn stream(
@@ -173,7 +173,7 @@ async fn send_newest(
     }
 }
 
-/// Stands for lost events. No filter leaves it out, since any of them might have matched.
+/// Represents lost events. No filter leaves it out, since any of them might have matched.
 fn lost_record(gap: &HistoryGap, around: &[HistoryRecord]) -> EventRecord {
     EventRecord {
         log_index: gap.last_index(),
@@ -195,7 +195,7 @@ fn class_name(class: EventClass) -> &'static str {
     }
 }
 
-/// Converts events that stand in order from new to old.
+/// Converts events that are ordered from new to old.
 pub(super) async fn to_wire_reversed(
     running: &RunningNode,
     state: &Arc<State>,
@@ -213,8 +213,8 @@ pub(super) async fn to_wire_reversed(
 struct Routes(BTreeMap<String, Weights>);
 
 impl Routes {
-    /// Looks for the weights before the last of these events, which is the oldest. What was set long before
-    /// is not found, nor is what lies behind a gap.
+    /// Looks for the weights before the last of these events, which is the oldest. Weights that were set much
+    /// earlier, or before a gap in the history, are not found.
     async fn before(
         running: &RunningNode,
         state: &Arc<State>,

@@ -126,7 +126,7 @@ async fn state_at(running: &RunningNode, index: LogIndex, timeout: Duration) -> 
         let permit = FOLDS.acquire().await;
         events.state_at(index, timeout / 2, permit).await
     };
-    // The caller's own deadline would not say that a retry helps.
+    // The caller's own deadline would not indicate that a retry helps.
     let rebuilt = tokio::time::timeout(timeout * 9 / 10, rebuilt).await.map_err(|_| {
         Status::unavailable(
             "this node is still writing the checkpoints of its history; try again in a minute",

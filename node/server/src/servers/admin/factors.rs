@@ -1,5 +1,5 @@
-//! `DecisionFactors`, `ModelFactors` and `FactorBackground`: which inputs moved the answers of a model. The inference log
-//! says what was asked, and a process of its own asks it again.
+//! `DecisionFactors`, `ModelFactors` and `FactorBackground`: SHAP values of a model's predictions. A worker
+//! process replays the requests from the inference log.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -28,10 +28,10 @@ use crate::servers::Node;
 use crate::servers::errors::artifact_status;
 use crate::servers::node::RunningNode;
 
-/// Rows of which the mean is taken, drawn by chance from the newest.
+/// Number of rows to average over, sampled at random from the newest.
 const SAMPLE_ROWS: usize = 100;
 const NEWEST_ROWS: usize = 10_000;
-/// Versions that are compared.
+/// Maximum number of versions to compare.
 const VERSIONS_MAX: usize = 2;
 
 pub(super) async fn of_decision(
@@ -160,7 +160,7 @@ async fn background_of(
     running.inference_log.background(state, model, version).await.map_err(Status::failed_precondition)
 }
 
-/// Returns the recorded request, with the number of its rows.
+/// Returns the logged request, with the number of its rows.
 async fn asked_again(
     rows: &LoggedCases,
     state: &State,
@@ -239,7 +239,7 @@ async fn explained(
     Ok(AnswerFactors { background: sha256, ..factors })
 }
 
-/// Mean distance by which each input moved the answers, the largest first.
+/// Mean absolute SHAP value of each input, the largest first.
 fn means(rows: &[RowFactors]) -> Vec<Factor> {
     let mut sums: BTreeMap<&str, f64> = BTreeMap::new();
     for factor in rows.iter().flat_map(|row| &row.factors) {

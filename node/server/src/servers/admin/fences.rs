@@ -74,7 +74,7 @@ async fn write_until_in_force(
     let settled = settled(node, caller, &model, accepted.log_index).await?;
     let Some((known, route)) = of_model(&settled, &model) else { return Ok(accepted) };
     if !accepted.changed {
-        // An earlier entry has made the route what it is, so its epoch is returned.
+        // An earlier entry already set this route, so its epoch is returned.
         return Ok(Accepted { log_index: LogIndex::new(route.epoch.get()), ..accepted });
     }
     if route.fence.is_none() {

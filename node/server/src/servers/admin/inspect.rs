@@ -25,7 +25,7 @@ use crate::servers::Node;
 use crate::servers::errors::artifact_status;
 
 const FILES_KEPT_MAX: usize = 4_096;
-/// A weekly release would otherwise hash all earlier ones again.
+/// Cached, because a weekly release would otherwise hash all earlier ones again.
 static FILES: Mutex<BTreeMap<ArtifactDigest, Arc<ModelFiles>>> = Mutex::new(BTreeMap::new());
 
 pub(super) async fn inspect(
@@ -154,7 +154,7 @@ fn remove_facts(folder: &Path) -> io::Result<()> {
     remove_option(folder, OptionKey::Columns)
 }
 
-/// Golden samples go too, because they have the names that the option gives.
+/// Golden samples are removed too, because they have the names that the option gives.
 fn remove_option(folder: &Path, key: OptionKey) -> io::Result<()> {
     let golden = folder.join(GOLDEN_FOLDER);
     let path = folder.join(OPTIONS_FILE);

@@ -20,7 +20,7 @@ use super::{Caller, lists, resource_permissions, resources};
 use crate::servers::Node;
 use crate::servers::errors::propose_status;
 
-/// Each pass but the last has lost to another change of the job.
+/// Maximum number of attempts. Each retry follows a conflict with another change of the job.
 const PASSES_MAX: usize = 100;
 
 /// Simultaneous requests to one node would only make each other start over.
@@ -125,8 +125,8 @@ fn cancellation(caller: &Caller, job: &Resource, run: &StoredRun) -> ResourceCom
     ResourceCommand::SetDetails { details: vec![cancel_run(job, run, &reason)] }
 }
 
-/// Decides on the newest state of a job, and again if that has changed before the command was written. Also returns the
-/// log index from which the answer holds.
+/// Computes a change from the job's newest state, and retries if that state changes before the command is
+/// written. Also returns the log index from which the result is valid.
 async fn change<T>(
     node: &Node,
     caller: &Caller,
@@ -145,7 +145,7 @@ async fn change<T>(
         }
         let (answer, command) = decide(job, &applied.state)?;
         let Some(command) = command else { return Ok((answer, applied.index.get())) };
-        // The log repeats its first answer to a request id, so each further pass gets a new one.
+        // The log repeats its first response to a request id, so each further pass gets a new one.
         let write = AdminWrite::new(std::mem::take(&mut request_id), Command::Resource(command))?;
         let accepted = writes::submit(node, caller, write).await?;
         if accepted.changed {

@@ -1,4 +1,4 @@
-//! Lists of what the replicated state holds, completed with what this node knows. Reads are linearizable,
+//! List calls, which combine the replicated state with this node's local information. Reads are linearizable,
 //! unless the caller accepts the state of this node.
 
 use std::collections::BTreeMap;
@@ -180,7 +180,7 @@ pub(super) async fn nodes(
     let applied = state(running, request.stale, timeout).await?;
     let mut nodes = all_nodes(running, &applied.state);
     if !request.stale {
-        // The list is of use without the load too.
+        // The list is useful even without the load.
         let reports = running.inference.reports().cached(LEADER_TIMEOUT.min(timeout / 2)).await;
         add_load(&mut nodes, &reports.unwrap_or_default());
     }

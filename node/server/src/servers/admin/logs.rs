@@ -1,4 +1,4 @@
-//! Streams the newest lines that nodes have logged: of this one, of another one, or of all by their time.
+//! Streams the newest log lines of this node, of another one, or of all nodes merged by time.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ const LINES_WAITING_MAX: usize = 256;
 
 type Lines = Pin<Box<dyn Stream<Item = LogsResponse> + Send>>;
 
-/// A token for some models gets only the lines about them.
+/// A model-scoped token gets only the lines about them.
 pub(super) fn stream(
     node: &Arc<Node>,
     request: LogsRequest,
@@ -108,7 +108,7 @@ fn wanted_level(level: &str) -> Result<Option<Level>, Status> {
 
 fn is_wanted(line: &BufferedLine, request: &LogsRequest, level: Option<Level>) -> bool {
     let LogsRequest { since_unix_us, until_unix_us, about, model, .. } = request;
-    // Graver levels are smaller.
+    // More severe levels compare as smaller.
     line.unix_us >= *since_unix_us
         && (*until_unix_us == 0 || line.unix_us < *until_unix_us)
         && level.is_none_or(|level| level_of(&line.line).is_some_and(|(of_line, _)| of_line <= level))

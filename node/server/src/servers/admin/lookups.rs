@@ -44,7 +44,7 @@ pub(super) async fn read(
         let text = format!("lookup '{name}': {error}");
         match error {
             LookupReadError::InvalidId(_) => Status::invalid_argument(text),
-            // UNAVAILABLE would mean that this node is, and the command line would try again.
+            // UNAVAILABLE would mean that this node is unavailable, and the command line would try again.
             LookupReadError::Failed(_) => Status::failed_precondition(text),
         }
     })?;

@@ -143,7 +143,7 @@ fn name_load_timeout(status: Status) -> Status {
     ))
 }
 
-/// Parses the client's id, so that a retry gets the first answer. Without one, makes a new id.
+/// Parses the client's id, so that a retry gets the first response. Without one, makes a new id.
 fn request_id(text: &str) -> Result<RequestId> {
     if text.is_empty() {
         return Ok(RequestId::new(Uuid::now_v7()));

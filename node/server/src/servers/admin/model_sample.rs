@@ -1,5 +1,5 @@
-//! `ModelSample` and `ModelCategories` ask a node that has a version loaded for the sample that was pushed with it, and
-//! for the categories that it was trained on.
+//! `ModelSample` and `ModelCategories` fetch a version's sample and training categories from a node that has
+//! it loaded.
 
 use std::sync::Arc;
 use std::time::Duration;

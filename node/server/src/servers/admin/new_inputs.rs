@@ -1,4 +1,4 @@
-//! Checks that callers are ready for a version that takes other inputs than the one that answers them now.
+//! Checks that callers are ready for a version that takes other inputs than the one that serves them now.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use super::Caller;
 use super::recent_fields::{self, ClusterFieldCounts, WINDOW_TEXT};
 use crate::servers::node::RunningNode;
 
-/// Most fields that a message names.
+/// Maximum number of fields that a message names.
 const NAMED_MAX: usize = 8;
 
 /// The changes that a version needs in the requests of the stable one.
@@ -92,7 +92,7 @@ impl<'a> CallerChanges<'a> {
         !self.sent.is_empty()
     }
 
-    /// Describes the recent requests that the version could not answer; `None` if there were none.
+    /// Describes the recent requests that the version could not serve; `None` if there were none.
     pub(super) fn obstacle(&self, recent: &ClusterFieldCounts) -> Option<String> {
         self.obstacle_above(0, recent)
     }
@@ -157,7 +157,7 @@ pub(super) async fn check_rollout(
     }
 }
 
-/// The versions to which a command of a rollout would begin to send requests or copies.
+/// The versions to which a command of a rollout would begin to send requests or mirrored requests.
 struct Plan<'a> {
     name: &'a RolloutName,
     model: &'a Model,

@@ -1,4 +1,4 @@
-//! Tells `starling ui` how a browser gets to the pages of this node, signed in like the caller.
+//! Returns the address and sign-in code with which `starling ui` opens this node's web UI as the caller.
 
 use starling_proto::admin::{OpenPageRequest, OpenPageResponse};
 use tonic::{Request, Status};
@@ -13,7 +13,7 @@ pub(super) fn open_page(node: &Node, request: &Request<OpenPageRequest>) -> Resu
     let nodes = lists::all_nodes(running, &running.consensus.applied().state);
     let own = nodes.into_iter().find(|known| known.node_id == own_id);
     let shown = request.extensions().get::<Peer>().zip(bearer(request.metadata().as_ref()));
-    // A token of another system, such as a proxy in between, signs nobody in.
+    // A token of another system, such as a proxy in between, creates no session.
     let session = shown.and_then(|(peer, token)| node.security.sign_in(peer, token).ok());
     Ok(OpenPageResponse {
         rest_address: own.map(|own| own.rest_address).unwrap_or_default(),

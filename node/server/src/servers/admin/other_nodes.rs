@@ -1,5 +1,5 @@
-//! Questions about what each node knows only of itself. The node that gets such a question asks the others
-//! over the peer port, and names those that do not answer.
+//! Fan-out queries for node-local data. The node that receives a query sends it to the others over the peer
+//! port, and reports those that do not respond.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +37,7 @@ const ANSWER_BYTES_MAX: usize = 64 << 20;
 
 pub(super) type OtherNode = PeerAdminClient<PeerChannel>;
 
-/// Returns the answers of the nodes that a request is for: all of them, one, or this one if the id is 0.
+/// Returns the responses of the nodes that a request is for: all of them, one, or this one if the id is 0.
 pub(super) async fn query_selected<T, F>(
     running: &RunningNode,
     timeout: Duration,
@@ -69,8 +69,8 @@ pub(super) fn another(running: &RunningNode, node_id: u64) -> Option<NodeId> {
     (node_id != 0 && named != running.consensus.node_id()).then_some(named)
 }
 
-/// Returns the answers of all nodes. `own` is the answer of this node, `ask` gets that of another one within
-/// half of the caller's time.
+/// Returns the responses of all nodes. `own` is the response of this node, `ask` gets that of another one
+/// within half of the caller's time.
 pub(super) async fn query_all<T, F>(
     running: &RunningNode,
     timeout: Duration,
@@ -135,7 +135,7 @@ pub(super) fn silent_node(node_id: NodeId, status: &Status) -> SilentNode {
     SilentNode { node_id: node_id.get(), why: reason.to_owned() }
 }
 
-/// Answers other nodes, which have checked their caller's token.
+/// Serves other nodes, which have checked their caller's token.
 #[derive(Clone)]
 pub struct PeerAdminService {
     node: Arc<Node>,

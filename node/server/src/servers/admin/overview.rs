@@ -27,11 +27,11 @@ use crate::servers::auth_context::ModelPatterns;
 use crate::servers::node::RunningNode;
 use crate::servers::scope::Scope;
 
-/// Most of the caller's time that the request to the leader may take.
+/// Maximum part of the caller's timeout that is spent on requests to the leader.
 pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest wait for a linearizable read. After it, the node shows what it knows by itself.
+/// Longest wait for a linearizable read. After it, the node shows its local state.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time after its start within which a node hears of all live members.
+/// Time after its start within which a node discovers all live members.
 const EVERYBODY_HEARD_WITHIN: Duration = Duration::from_secs(5);
 
 pub(super) async fn overview(
@@ -49,7 +49,7 @@ pub(super) async fn overview(
     Ok(OverviewResponse { findings: problems.into_iter().map(|problem| problem.finding).collect(), ..totals })
 }
 
-/// Whether the caller may see the subject, and has asked about it.
+/// Whether the caller may see the subject, and has requested it.
 fn is_wanted(subject: &ObjectRef, scope: Scope<'_>, only: Option<&str>) -> bool {
     only.is_none_or(|model| subject.model_name() == Some(model)) && scope.shows(subject)
 }
@@ -63,7 +63,7 @@ struct Survey {
     has_quorum: bool,
 }
 
-/// With `only`, findings about other things than this model may be missing or wrong.
+/// With `only`, findings about other objects than this model may be missing or wrong.
 async fn survey(
     running: &RunningNode,
     only: Option<&str>,
@@ -137,7 +137,7 @@ async fn reports_for(
     }
 }
 
-/// Shows what this node knows by itself, which may be out of date.
+/// Reports this node's local state, which may be out of date.
 fn without_quorum(
     running: &RunningNode,
     models: &ModelPatterns,
@@ -169,7 +169,8 @@ async fn lost_targets(
     models.into_iter().filter_map(|model| rollback::finding(&outlook, model, &unfit)).collect()
 }
 
-/// Finds a first node that was wiped, and a backup that was restored on several machines.
+/// Detects a second cluster, which results from wiping a first node or restoring a backup on several
+/// machines.
 async fn other_cluster(running: &RunningNode) -> Option<Problem> {
     let other = of_cluster(running, ClusterNode::other_cluster).await.ok()??;
     let reason = format!(
@@ -212,18 +213,18 @@ pub(super) async fn signals(
     Ok(SignalsResponse { signals })
 }
 
-/// Waits until a node that has just started hears of the other members. Otherwise they would be reported as
+/// Waits until a node that has just started discovers the other members. Otherwise they would be reported as
 /// missing.
 async fn wait_for_members(running: &RunningNode, state: &State) {
     let left = EVERYBODY_HEARD_WITHIN.saturating_sub(running.joined_at.elapsed());
     let mut health = running.peers.health();
     let everybody =
         health.wait_for(|health| state.members.iter().all(|member| health.healthy.contains(&member.node_id)));
-    // A member that is still not heard after this time counts as silent.
+    // A member that has not been seen after this time counts as unresponsive.
     let _ = tokio::time::timeout(left, everybody).await;
 }
 
-/// Members that are in contact with the leader; without one, those that this node hears through gossip.
+/// Members that are in contact with the leader; without one, those that this node sees through gossip.
 pub(super) fn live(running: &RunningNode) -> BTreeSet<NodeId> {
     running.peers.health().borrow().in_contact()
 }
@@ -266,7 +267,7 @@ fn cut_off(way_out: &str) -> Problem {
     Problem::new("quorumLost", ObjectRef::Cluster, reason, command).with_severity(Severity::Critical)
 }
 
-/// Requests of the last minute to one node, for the models that are meant.
+/// Requests of the last minute to one node, for the selected models.
 pub(super) fn per_second(report: &NodeReport, is_meant: impl Fn(u64) -> bool) -> f64 {
     let Some(window) = report.windows.first() else { return 0.0 };
     let meant = window.counts.iter().filter(|version| is_meant(version.model_id));

@@ -14,8 +14,8 @@ use tonic::Status;
 
 use crate::servers::node::RunningNode;
 
-/// Kind of the entry that stands for lost events in a stream of events. It has their last index, so a client that
-/// continues after it does not get it again.
+/// Kind of the entry that represents lost events in a stream of events. It has their last index, so a client
+/// that continues after it does not get it again.
 pub(super) const HISTORY_LOST: &str = "HistoryLost";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,7 +52,7 @@ pub(super) async fn page_back(
     page.map_err(|error| unreadable(&error))
 }
 
-/// Returns an index before which all audit events up to this time stand.
+/// Returns a log index that follows all audit events up to this time.
 pub(super) async fn index_after(running: &RunningNode, time: WallTime) -> Result<LogIndex, Status> {
     Ok(reader(running).await?.index_after(EventClass::Audit, time))
 }
@@ -62,12 +62,13 @@ pub(super) async fn index_before(running: &RunningNode, time: WallTime) -> Resul
     Ok(reader(running).await?.index_before(EventClass::Audit, time))
 }
 
-/// Describes a lost gap for people.
+/// Describes a range of lost events.
 pub(in crate::servers) fn lost_text(gap: &HistoryGap) -> String {
     format!("{gap} are lost, because no node has them any more")
 }
 
-/// A time for the entry that stands for a lost gap: that of the first of these events after it, or else the present.
+/// A time for the entry that represents a lost gap: that of the first of these events after it, or else the
+/// present.
 pub(super) fn lost_time_us(gap: &HistoryGap, records: &[HistoryRecord]) -> u64 {
     let later = records.iter().filter(|record| record.log_index.get() >= gap.last_index());
     let next = later.min_by_key(|record| record.log_index);

@@ -9,7 +9,7 @@ use starling_proto::admin::ResourceDetail;
 
 use crate::servers::node::RunningNode;
 
-/// After this time, the answer contains only what the log knows.
+/// After this time, the response contains only what the log knows.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Adds the current `rows` and `badRows` to the parts that are being scored.

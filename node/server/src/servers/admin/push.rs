@@ -129,7 +129,7 @@ pub(super) async fn push(
     Ok(PushVersionResponse { notice: notices.into_iter().flatten().collect::<Vec<_>>().join("; "), ..pushed })
 }
 
-/// Notes where a version came from. Returns a notice if that fails, because the version is there all the same.
+/// Notes where a version came from. Returns a notice if that fails, because the version is registered anyway.
 async fn keep_origin(
     running: &RunningNode,
     caller: &Caller,
@@ -199,7 +199,7 @@ async fn keep_size(
     }
 }
 
-/// Describes the first of these versions for which no node has room.
+/// Describes the first of these versions for which no node has enough memory.
 pub(super) fn lack_of_memory(
     running: &RunningNode,
     model: &str,

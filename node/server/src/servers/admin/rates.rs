@@ -1,4 +1,4 @@
-//! Requests and messages per second of several things, a line for each. Pure.
+//! Computes a series of requests or messages per second for each of several objects. Pure.
 
 use starling_control::alerts::{Signal, Unit};
 use starling_control::jobs::Job;
@@ -15,7 +15,7 @@ use crate::servers::scope::Scope;
 
 const THINGS_MAX: usize = 100;
 
-/// The id by which the pieces of nodes know a thing.
+/// The id of an object in the nodes' time buckets.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum SeriesId {
     Model(u64),
@@ -23,7 +23,7 @@ pub(super) enum SeriesId {
     Stream(u64),
 }
 
-/// Finds things such as `model/eta`. Things that are gone, or that the token may not see, are left out.
+/// Finds objects such as `model/eta`. Objects that are gone, or that the token may not see, are left out.
 pub(super) fn found(
     things: &[String],
     state: &State,
@@ -61,7 +61,7 @@ fn job(name: &str, state: &State) -> Option<SeriesId> {
     Some(SeriesId::Stream(state.resources.get(&key)?.uid.get()))
 }
 
-/// Adds up what the nodes counted of a thing.
+/// Sums the counts of all nodes for an object.
 pub(super) fn rate(steps: &PlotSteps, nodes: &[(NodeId, Vec<Piece>)], thing: String, id: SeriesId) -> Line {
     let mut sums: Vec<Option<f64>> = vec![None; steps.count];
     for (node_id, pieces) in nodes {
@@ -85,7 +85,8 @@ fn of_piece(piece: &Piece, node_id: NodeId, id: SeriesId) -> Option<f64> {
         SeriesId::Model(model_id) => {
             let of_model = piece.versions.iter().filter(|version| version.model_id == model_id);
             let requests: Vec<u64> = of_model.map(|version| version.requests).collect();
-            // If the list was cut, it has only the busiest models, and the rate of any other is unknown.
+            // If the list was truncated, it has only the busiest models, and the rate of any other is
+            // unknown.
             (!requests.is_empty() || !piece.is_cut).then(|| per_second(requests.iter().sum(), piece))
         }
     }

@@ -1,4 +1,4 @@
-//! Finds the latest change of a thing before something went wrong with it.
+//! Finds the last change of an object before one of its problems started.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,21 +17,21 @@ use super::events::to_wire_reversed;
 use super::pages::{EventFilter, index_after, page, page_back};
 use crate::servers::node::RunningNode;
 
-/// A change may be the cause if it came at most so long before.
+/// A change may be the cause if it happened at most this long before the problem.
 const BEFORE_MAX: Duration = Duration::from_mins(10);
-/// Beginnings are known to the second.
+/// Start times have a resolution of one second.
 const ROUNDED: Duration = Duration::from_secs(1);
 /// Number of files that are searched for one change.
 const FILES_MAX: usize = 2;
-/// Most of the time of one overview that is spent on changes. The next one finds those that are left.
+/// Time budget of one overview for finding changes. The next overview finds the remaining ones.
 const SEARCH_MAX: Duration = Duration::from_secs(1);
 const KNOWN_MAX: usize = 1_000;
 
-/// Answers by thing and beginning. They never change, as the past does not.
+/// Search results by object and problem start. The history is immutable, so they never become stale.
 #[derive(Default)]
 pub(in crate::servers) struct ChangeCache(Mutex<HashMap<(String, u64), Option<Change>>>);
 
-/// Adds to findings what changed before, and to rollouts since when they wait.
+/// Adds the preceding change to each finding, and the start of the wait to waiting rollouts.
 pub(super) async fn add(
     known: &ChangeCache,
     running: &RunningNode,
@@ -73,7 +73,7 @@ pub(super) async fn add(
 
 /// Returns the time of the entry that last changed a rollout.
 async fn held_since(running: &RunningNode, state: &State, rollout: &str) -> Option<u64> {
-    // No log entry says when a running rollout began to wait for a person.
+    // No log entry records when a running rollout started to wait for a user.
     let revision =
         state.rollouts.get(rollout).filter(|rollout| rollout.phase != RolloutPhase::Running)?.revision;
     let records = page(running, EventFilter::Audit, revision.get(), 1, Duration::ZERO).await.ok()?.records;
@@ -81,7 +81,7 @@ async fn held_since(running: &RunningNode, state: &State, rollout: &str) -> Opti
     Some(record.wall_time.as_unix_micros())
 }
 
-/// Names the thing whose changes matter. Changes of a version are those of its model.
+/// Names the object whose changes matter. Changes of a version are those of its model.
 fn thing(subject: &ObjectRef) -> String {
     match subject.model_name() {
         Some(model) => format!("model/{model}"),
@@ -121,7 +121,7 @@ async fn change_before(
     Ok(None)
 }
 
-/// Whether the event may be a cause. What controllers note is an effect.
+/// Whether the event may be a cause. Status updates of controllers are effects.
 fn is_change(event: &Event) -> bool {
     !matches!(
         event,

@@ -13,7 +13,7 @@ use crate::servers::node::RunningNode;
 /// The time that the counts cover, for messages.
 pub(super) const WINDOW_TEXT: &str = "the last minute";
 
-/// The sums of all nodes. Only answered requests count, so malformed ones hold nothing up.
+/// The sums of all nodes. Only successful requests count, so malformed ones block nothing.
 #[derive(Debug, Default)]
 pub(super) struct ClusterFieldCounts {
     /// Requests whose version the weights or a rollout chose.
@@ -47,7 +47,7 @@ fn with_field(counts: &FieldCounts, field: &str) -> u64 {
     counts.with_field.get(field).copied().unwrap_or(0)
 }
 
-/// Fails if a healthy node does not answer. A node that is down gets no requests, and is left out.
+/// Fails if a healthy node does not respond. A node that is down gets no requests, and is left out.
 pub(super) async fn gather(
     running: &RunningNode,
     model: &str,

@@ -85,7 +85,7 @@ pub(super) fn access(node: &Node, model: &str, files: &Path) -> Option<RemoteAcc
     Some(RemoteAccess { model: model.to_owned(), server, secret_file })
 }
 
-/// Whether `files` are those of a remote version whose service must get nothing but requests.
+/// Whether `files` are those of a remote version whose service must get only live requests.
 pub(super) fn has_side_effects(node: &Node, model: &str, files: &Path) -> bool {
     let link = || RemoteLink::from_version(&node.onnx.clone().for_model(Some(model)), files);
     files.join(REMOTE_FILE).is_file() && link().and_then(|link| link.check_repeatable()).is_err()

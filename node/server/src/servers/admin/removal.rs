@@ -26,7 +26,7 @@ use crate::servers::node::RunningNode;
 use crate::servers::removals::RemovalKey;
 use crate::servers::{Node, handover};
 
-/// Most models or versions that a message lists.
+/// Maximum number of models or versions that a message lists.
 const NAMED_MAX: usize = 5;
 /// Raft's status follows a change of the voters within this time.
 const VOTERS_KNOWN_WITHIN: Duration = Duration::from_secs(1);

@@ -1,7 +1,6 @@
 //! Decides who may write which resource. Deployers write silences and drift references, and steer jobs and
-//! automations; all else takes the role admin.
-//! A token for some models silences and steers only what is about them. Only callers who may
-//! push code make tokens and automations that do.
+//! automations; everything else requires the role admin. A model-scoped token can silence and control only
+//! resources of its models. Only callers who may push code make tokens and automations that do.
 
 use serde_json::Value;
 use starling_control::alerts::{Silence, matches_pattern};
@@ -117,7 +116,7 @@ fn is_silence_for(document: &str, models: &ModelPatterns) -> bool {
     let Some(only) = document["spec"]["only"].as_str() else { return false };
     let name =
         ["model ", "version ", "segment "].iter().find_map(|kind| only.strip_prefix(kind)).unwrap_or(only);
-    // `m*` also stands for `model fraud`.
+    // `m*` also matches `model fraud`.
     let is_for_all = ["model *", "version *", "segment *"].iter().any(|all| matches_pattern(only, all));
     models.cover(name.split(' ').next().unwrap_or_default()) && (!is_for_all || models.cover("*"))
 }

@@ -283,8 +283,8 @@ async fn put(node: &Arc<Node>, caller: Caller, request: PutResourceRequest) -> R
     Ok(PutResourceResponse { kind, name, changed, log_index, notice: notice() })
 }
 
-/// Puts the current value of each subject of an alert into `why`, and the value in the Raft log into `recorded`.
-/// If the leader does not respond, `why` says that there is no current data.
+/// Puts the current value of each subject of an alert into `why`, and the value in the Raft log into
+/// `recorded`. If the leader does not respond, `why` indicates that there is no current data.
 async fn add_current_values(
     running: &RunningNode,
     state: &State,
@@ -397,7 +397,7 @@ fn shown(declared: &Declared, view: &ResourceView<'_>) -> Resource {
     }
 }
 
-/// Leaves out the notes of a controller to itself.
+/// Leaves out a controller's internal details.
 fn details(declared: &Declared) -> Vec<ResourceDetail> {
     let shown = |(about, detail): (&Arc<str>, &Detail)| ResourceDetail {
         about: about.to_string(),

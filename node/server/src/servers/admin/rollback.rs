@@ -1,4 +1,4 @@
-//! Answers whether a model can be rolled back right now.
+//! Determines whether a model can be rolled back right now.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,7 +21,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 const COUNTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// A few stray requests must not block a rollback.
 const UNFIT_PERCENT_MAX: u64 = 1;
-/// Most models about whose requests one call asks all nodes.
+/// Maximum number of models whose recent requests one call fetches from all nodes.
 const MODELS_ASKED_MAX: usize = 16;
 
 /// The result of [`unfit_callers`] for the rollback targets, by the id of the model.
@@ -36,7 +36,8 @@ pub(super) fn live_nodes(running: &RunningNode) -> BTreeSet<NodeId> {
     if staying.is_empty() { live } else { staying }
 }
 
-/// Returns the nodes' reports if one of these versions is remote, because only they tell how its service is.
+/// Returns the nodes' reports if one of these versions is remote, because only they show the health of its
+/// service.
 pub(super) async fn reports_on(
     running: &RunningNode,
     versions: &[VersionId],

@@ -1,5 +1,5 @@
-//! How a model, a node or a stream went of late, for plots. Any node can answer: each keeps its own counts, and
-//! whoever is asked adds them up.
+//! Recent time series of a model, a node or a stream, for plots. Each node keeps its own counts, and the node
+//! that receives the request sums them.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ use crate::servers::errors::propose_status;
 
 const SPAN_S: u64 = 3_600;
 const POINTS: u64 = 120;
-/// Most of the caller's time that the requests to other nodes may take.
+/// Maximum part of the caller's timeout that is spent on requests to other nodes.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Versions that have lines of their own, those with the most requests.
 const VERSIONS_MAX: usize = 10;
@@ -41,7 +41,7 @@ const OF_REQUESTS: [Signal; 5] = [
 ];
 const OF_MACHINES: [Signal; 5] =
     [Signal::Cpu, Signal::Memory, Signal::DiskFree, Signal::GpuUtilization, Signal::GpuMemory];
-/// Messages that a stream answers per second. No alert watches them, so they are no signal.
+/// Messages that a stream scores per second. No alert watches them, so they are not a signal.
 pub(super) const STREAM_RATE: &str = "streamRate";
 
 /// Counts of all nodes in one step.
@@ -57,7 +57,7 @@ pub(super) async fn series(
     Caller { timeout, models, .. }: Caller,
 ) -> Result<SeriesResponse, Status> {
     let running = node.running()?;
-    // The state of this node will do, and is there without a quorum too.
+    // The local state is sufficient, and is available without a quorum.
     let state = running.consensus.applied().state;
     let now_s = u64::try_from(Timestamp::now().as_second()).unwrap_or_default();
     let or_else = |asked: u64, default| if asked == 0 { default } else { asked };
@@ -182,7 +182,7 @@ fn of_requests<'a>(version: &str, steps: impl Iterator<Item = Option<&'a Counted
     OF_REQUESTS.into_iter().map(of_signal).collect()
 }
 
-/// GPUs have lines only where there are some.
+/// GPU series exist only for nodes with GPUs.
 fn of_node(steps: &PlotSteps, nodes: &[Vec<Piece>]) -> Vec<Line> {
     let mut pieces: Vec<Option<&Piece>> = vec![None; steps.count];
     placed(steps, nodes).for_each(|(place, piece)| pieces[place] = Some(piece));
@@ -221,7 +221,7 @@ fn of_stream(steps: &PlotSteps, nodes: &[Vec<Piece>]) -> Vec<Line> {
     ]
 }
 
-/// All pieces with the index of their step.
+/// All time buckets with the index of their step.
 fn placed<'a>(steps: &PlotSteps, nodes: &'a [Vec<Piece>]) -> impl Iterator<Item = (usize, &'a Piece)> {
     nodes.iter().flatten().filter_map(move |piece| Some((steps.place(piece.start_s)?, piece)))
 }
@@ -272,7 +272,7 @@ mod tests {
     fn the_counts_of_all_nodes_are_added_and_a_step_that_nobody_reported_is_absent() {
         let nodes = [
             vec![piece(600, 60_000, &[(1, 57, 3)]), piece(720, 60_000, &[])],
-            // This node began within the minute. The last piece is beyond the plot.
+            // This node started within the minute. The last time bucket is beyond the plot.
             vec![piece(600, 30_000, &[(1, 30, 0), (2, 15, 15)]), piece(780, 60_000, &[(1, 9, 0)])],
         ];
         let whole = ["requestRate() 3.00 - 0.00", "errorRatio() 0.15 - -", "turnedAwayRatio() 0.00 - -"];

@@ -1,5 +1,5 @@
-//! `ShadowExamples` returns requests for which the shadow's answer differed, of this node, of another one or of
-//! all.
+//! `ShadowExamples` returns requests for which the shadow's response differed, of this node, of another one
+//! or of all.
 
 use std::cmp::Reverse;
 use std::sync::Arc;

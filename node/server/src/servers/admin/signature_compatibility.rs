@@ -106,9 +106,9 @@ async fn require_ready_callers(
     versions: &[&Version],
     timeout: Duration,
 ) -> Result<(), Status> {
-    // These versions could share traffic without any help.
+    // These versions could share traffic without any change to callers.
     let is_reordered = |version: &&Version| live.signature.reordered_matrix(&version.signature).is_some();
-    // The first level accepts no change that callers would notice.
+    // The first feature level accepts no change that callers would notice.
     if require_alike(versions, FeatureLevel::default()).is_ok() && !versions.iter().any(is_reordered) {
         return Ok(());
     }
@@ -190,7 +190,8 @@ fn cutover_warnings(running: &RunningNode, state: &State, spec: &RolloutSpec<Ver
     (!warnings.is_empty()).then(|| warnings.join("; "))
 }
 
-/// Warns of a candidate that was rolled back before. A version that was only left for a newer one was not.
+/// Warns of a candidate that was rolled back before. A version that was only replaced by a newer one does not
+/// count.
 fn undone_before(state: &State, spec: &RolloutSpec<VersionRef>) -> Option<String> {
     let model = state.models.get(spec.model.as_str())?;
     let candidate = model.version(spec.candidate()?)?;
@@ -315,7 +316,8 @@ pub(super) fn require_successor(
     )))
 }
 
-/// Ends a refusal. Empty unless it is about the number of an output's columns.
+/// Returns advice to append to a refusal. Empty unless the refusal is about the number of an output's
+/// columns.
 pub(super) fn advice_on_outputs(old: &Version, new: &Version) -> &'static str {
     let conflict = conflict_at(NEW_CLASSES_SINCE, old, new);
     let shapes = [old, new].map(|version| {

@@ -28,7 +28,7 @@ use crate::servers::Node;
 
 /// Longest time for the checks of all streams.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
-/// Most streams that are checked. Each has a process, and all run at the same time.
+/// Maximum number of streams that are checked. Each has a process, and all run at the same time.
 const STREAMS_MAX: usize = 16;
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(3);
 const TRIAL_ELEMENTS_MAX: usize = 1 << 20;
@@ -244,7 +244,7 @@ async fn trial(node: &Node, model: &Model, version: &Version) -> Option<ModelInf
     let context = RequestContext {
         deadline: Some(Instant::now() + TRIAL_TIMEOUT),
         quiet: true,
-        // Nobody has this group counted.
+        // This group is never committed, so the request is not counted.
         group: Some(Uuid::now_v7().to_string().into()),
         is_own: true,
         ..RequestContext::new(Principal::node(running.consensus.node_id()))

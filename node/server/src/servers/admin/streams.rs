@@ -1,4 +1,4 @@
-//! Streams of answers. They are produced on the control runtime until the client disconnects or the node
+//! Streams of responses. They are produced on the control runtime until the client disconnects or the node
 //! stops.
 
 use std::sync::Arc;
@@ -12,7 +12,8 @@ use crate::servers::Node;
 
 pub(super) type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 
-/// Returns a stream of the answers that `send` produces. `send` waits once `waiting_max` answers are unread.
+/// Returns a stream of the responses that `send` produces. `send` waits once `waiting_max` responses are
+/// unread.
 pub(super) fn stream<T, S, F>(
     node: &Arc<Node>,
     waiting_max: usize,

@@ -1,5 +1,5 @@
-//! The rule for every command that gives a version traffic: the traffic moves when the version can answer. Otherwise the
-//! live version stays, and the caller gets the reason.
+//! The rule for every command that gives a version traffic: the traffic moves when the version can serve
+//! requests. Otherwise the live version stays, and the caller gets the reason.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,7 +28,7 @@ pub(super) const STRAGGLERS_AWAITED: Duration = Duration::from_secs(10);
 const LOOK_AGAIN: Duration = Duration::from_millis(250);
 const OVERRIDE: &str = "`--allow-unavailable` moves the traffic anyway";
 
-/// Proposes a command once the versions that gain traffic by it can answer.
+/// Proposes a command once the versions that gain traffic by it can serve requests.
 pub(super) async fn propose(
     node: &Arc<Node>,
     caller: &Caller,
@@ -86,7 +86,7 @@ pub(super) async fn propose(
         if verdicts.is_empty() || is_unprotected {
             return submit(node, caller, write).await;
         }
-        // An old failure decides nothing, so the nodes try once more.
+        // An old failure is not conclusive, so the nodes try once more.
         let is_open = |(ordinal, verdict): &(&Ordinal, &Availability)| {
             !tried.contains(*ordinal) || **verdict == Availability::Loadable
         };
@@ -114,7 +114,7 @@ pub(super) async fn propose(
         }
         let in_place =
             in_place(Arc::clone(node), caller.clone(), write, state, model, verdicts.into_keys().collect());
-        // The earlier split must return even if the caller has left.
+        // The earlier split must be restored even if the caller has disconnected.
         let outcome = tokio::spawn(in_place).await;
         return outcome.map_err(|_| {
             Status::internal("the call failed with an internal error; see the log of this node")
@@ -122,7 +122,7 @@ pub(super) async fn propose(
     }
 }
 
-/// Refuses to give weight back to a version that could not answer the recent requests.
+/// Refuses to give weight back to a version that could not serve the recent requests.
 async fn check_callers(
     running: &RunningNode,
     caller: &Caller,
@@ -147,7 +147,8 @@ async fn check_callers(
     Ok(())
 }
 
-/// Moves the traffic to versions that fit only in the place of the live ones, and restores the weights if they fail.
+/// Moves the traffic to versions that fit only once the live ones are unloaded, and restores the weights if
+/// they fail.
 async fn in_place(
     node: Arc<Node>,
     caller: Caller,
@@ -251,7 +252,7 @@ fn has_failed_again(at_first: &ReadinessView, now: &ReadinessView, node: NodeId,
     attempt(now).is_some_and(|last| last == 0 || Some(last) != attempt(at_first))
 }
 
-/// Without a quorum this node's own state is used, and the proposal says why it fails.
+/// Without a quorum this node's own state is used, and the proposal explains why it fails.
 async fn current_state(running: &RunningNode, caller: &Caller) -> Arc<State> {
     if running.consensus.status().has_quorum
         && let Ok(applied) = running.consensus.linearize(caller.timeout / 2).await

@@ -1,4 +1,4 @@
-//! Turns messages into commands, and their outcomes into answers.
+//! Turns messages into commands, and their outcomes into responses.
 
 use std::time::Duration;
 
@@ -22,12 +22,12 @@ use super::{AdminService, Caller, invalid, request_id};
 use crate::servers::Node;
 use crate::servers::errors::propose_status;
 
-/// A command with its request id. A retry with the same id gets the first answer.
+/// A command with its request id. A retry with the same id gets the first response.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct AdminWrite {
     pub(super) request_id: RequestId,
     pub(super) command: Command,
-    /// Whether traffic may move to a version that cannot answer.
+    /// Whether traffic may move to a version that cannot serve requests.
     pub(super) allows_unavailable: bool,
     /// Whether traffic may return to a version that lacks inputs in the recent requests.
     pub(super) ignores_callers: bool,
@@ -60,7 +60,8 @@ impl AdminService {
         self.on_control(timeout, call).await
     }
 
-    /// Time for a write, which includes loading a version beside the live one, and then in its place.
+    /// Timeout for a write, which includes loading a version together with the live one, and then instead of
+    /// it.
     pub(super) fn time_to_write(&self, caller: &Caller) -> Duration {
         (caller.timeout + self.node.settings.load_timeout + STRAGGLERS_AWAITED) * 2
     }

@@ -22,7 +22,7 @@ use crate::servers::errors::infer_status;
 use crate::servers::large_messages::MESSAGE_BYTES_MAX;
 use crate::servers::read_timeouts::{ReadLimits, ReadTimer};
 
-/// Length of the prefix of each message: a byte that says whether it is compressed, and its length.
+/// Length of the prefix of each message: a byte that indicates whether it is compressed, and its length.
 pub(super) const PREFIX_BYTES: usize = 5;
 
 /// The body of one call. It is checked message by message.
@@ -31,15 +31,15 @@ pub(super) struct CallBody<B> {
     body: B,
     takes_stream: bool,
     messages: Messages,
-    /// Set for a stream whose answers can move to another thread.
+    /// Set for a stream whose responses can move to another thread.
     long: Option<LongStream>,
-    /// Data that has arrived while the answers move.
+    /// Data that has arrived while the stream moves to another thread.
     held_back: Option<Bytes>,
     /// Number of bytes that the decoder holds.
     kept_bytes: usize,
     waiting: ReadTimer,
     patience: Duration,
-    /// `None` for administration, which continues when there is no room for predictions.
+    /// `None` for administration, which continues when there is no capacity for predictions.
     admission: Option<Arc<Admission>>,
 }
 
@@ -146,7 +146,7 @@ where
 /// Position in the messages of a body.
 #[derive(Debug, Default)]
 struct Messages {
-    /// Bytes of the incomplete message; 0 if none has begun.
+    /// Bytes of the incomplete message; 0 if none has started.
     begun_bytes: usize,
     prefix: [u8; PREFIX_BYTES],
     /// Length of the longest message so far, according to its prefix.
@@ -162,7 +162,7 @@ impl Messages {
         Self { max_bytes, ..Self::default() }
     }
 
-    /// Reads a piece of data. Returns true if it completes a message.
+    /// Reads a chunk of data. Returns true if it completes a message.
     fn read(&mut self, mut data: &[u8]) -> bool {
         let mut is_complete = false;
         while !data.is_empty() {
@@ -212,7 +212,7 @@ mod tests {
         [&[0, 0, 0, 0, payload_bytes][..], &vec![7; usize::from(payload_bytes)]].concat()
     }
 
-    /// A body that has delivered these pieces and is waiting for more.
+    /// A body that has delivered these chunks and is waiting for more.
     fn call(
         takes_stream: bool,
         timeout: Duration,

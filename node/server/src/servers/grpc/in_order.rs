@@ -1,5 +1,5 @@
 //! Runs the requests of one stream. Each request is a task of its own, so it ends whether or not the client
-//! reads. Answers wait for their turn. All tasks end with the stream.
+//! reads. Responses wait for their turn. All tasks end with the stream.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -10,12 +10,12 @@ use futures::{Stream, StreamExt};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
-/// Number of requests that run at the same time until the first answer shows how large the answers are.
+/// Number of requests that run at the same time until the first response shows how large the responses are.
 const AT_ONCE_AT_FIRST: usize = 8;
 
 /// Runs `answer` for each request, and returns the outcomes in the order of the requests. `at_once` computes
-/// from the latest outcome how many requests may run or wait for their turn. Until there is room, no further
-/// request is read.
+/// from the latest outcome how many requests may run or wait for their turn. Until there is capacity, no
+/// further request is read.
 pub(super) fn in_order<R, A>(
     requests: impl Stream<Item = Result<R, Status>> + Send + 'static,
     answer: impl Fn(R) -> A + Send + 'static,
@@ -83,7 +83,7 @@ mod tests {
             }
         };
         let mut answers = Box::pin(in_order(numbers(8), answer, |()| 64));
-        // The client takes one answer, and then stops reading.
+        // The client takes one response, and then stops reading.
         answers.next().await.unwrap().unwrap();
         let mut seen = Vec::new();
         while seen.len() < 8 {

@@ -1,4 +1,4 @@
-//! Answers `ModelInfer` for messages that are complete and not compressed. Reading, predicting and writing
+//! Handles `ModelInfer` for messages that are complete and not compressed. Reading, predicting and writing
 //! happen here, because tonic's machinery costs more than a small model. All other messages (compressed,
 //! large or broken) go to tonic with every byte that was already read, so that each refusal is written in one
 //! place only.
@@ -43,7 +43,7 @@ enum NoMessage {
     GivenUp(#[from] ReadAbort),
 }
 
-/// Answers a prediction. If it returns `Fallback`, the request stays in `request`.
+/// Handles a prediction. If it returns `Fallback`, the request stays in `request`.
 pub(in crate::servers) async fn answer(
     node: &Node,
     request: &mut Request<RequestBody>,

@@ -1,5 +1,5 @@
 //! Moves a stream to separate threads once one of its messages takes long to read. The task that makes the
-//! answers also reads the requests, so it is moved as a whole.
+//! responses also reads the requests, so it is moved as a whole.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -19,8 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::servers::LargeMessageThreads;
 
-/// Signal from the requests of a stream to its answers that they have to move. Stored in the extensions of
-/// the call.
+/// Signals the response side of a stream to move to another thread. Stored in the extensions of the call.
 #[derive(Debug, Clone)]
 pub(super) struct LongStream {
     takes_long: Arc<AtomicBool>,
@@ -28,7 +27,7 @@ pub(super) struct LongStream {
 }
 
 impl LongStream {
-    /// `takes_long` says whether the stream has to move from its beginning.
+    /// `takes_long` indicates whether the stream has to move from its beginning.
     pub(super) fn new(takes_long: bool, large_messages: LargeMessageThreads) -> Self {
         Self { takes_long: Arc::new(AtomicBool::new(takes_long)), large_messages }
     }
@@ -44,7 +43,7 @@ impl LongStream {
     }
 }
 
-/// Middleware that lets the answers to a stream move.
+/// Middleware that lets the response side of a stream move to another thread.
 pub(super) async fn let_move(mut request: Request, next: Next) -> Response {
     let stream = request.extensions_mut().remove::<LongStream>();
     let response = next.run(request).await;
@@ -54,14 +53,14 @@ pub(super) async fn let_move(mut request: Request, next: Next) -> Response {
     }
 }
 
-/// The answers to a stream. The body is polled here until it has moved.
+/// The responses to a stream. The body is polled here until it has moved.
 struct Answers {
     stream: LongStream,
     body: Body,
     moved: Option<Moved>,
 }
 
-/// Answers that are made on another thread. Each one is made only when it is requested, so that no answer
+/// Responses that are made on another thread. Each one is made only when it is requested, so that no response
 /// waits for a client without being counted.
 struct Moved {
     wanted: Arc<Notify>,

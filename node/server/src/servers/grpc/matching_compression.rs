@@ -1,8 +1,8 @@
-//! Compresses an answer only if its request was compressed.
+//! Compresses a response only if its request was compressed.
 //!
-//! Every client of grpc-core says that it accepts compressed answers, and compressing all of them would cost
-//! more than most predictions. A client that compresses its requests most likely wants compressed answers
-//! too.
+//! Every client of grpc-core says that it accepts compressed responses, and compressing all of them would
+//! cost more than most predictions. A client that compresses its requests most likely wants compressed
+//! responses too.
 
 use std::task::{Context, Poll};
 

@@ -1,4 +1,4 @@
-//! `InferAll` answers many messages of a topic in one call. Each is a request of its own, as in a stream, but
+//! `InferAll` handles many messages of a topic in one call. Each is a request of its own, as in a stream, but
 //! they share the call, its metadata and its task. `InferRows` takes them as the rows of one request.
 
 use std::pin::Pin;
@@ -76,7 +76,7 @@ impl MessagesService {
             ))
         })?;
         let caller = StreamCaller::new(&self.node, metadata, &extensions)?.for_messages();
-        // There is room for all responses, so that the task ends whether or not the client reads.
+        // There is capacity for all responses, so that the task ends whether or not the client reads.
         let (sender, mut ready) = mpsc::channel(keys.len() + 1);
         let running = AbortOnDropHandle::new(tokio::spawn(async move {
             let send = |response, answer| drop(sender.try_send(Ok((response, answer))));

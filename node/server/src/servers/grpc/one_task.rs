@@ -1,5 +1,5 @@
 //! Runs the requests of one call in a single task. It ends whether or not the client reads, and the requests
-//! that it begins together share runs.
+//! that it starts together can be batched.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -30,7 +30,7 @@ impl<T: Send + 'static> Outcomes<T> {
         A: Future<Output = T> + Send + 'static,
     {
         let left = requests.len();
-        // There is room for all outcomes, so that none of them waits for the client.
+        // There is capacity for all outcomes, so that none of them waits for the client.
         let (sender, ready) = mpsc::channel(left.max(1));
         let outcomes = futures::stream::iter(requests).map(answer).buffered(at_once).ready_chunks(at_once);
         let running = tokio::spawn(async move {

@@ -1,4 +1,4 @@
-//! `ModelStreamInfer` answers the requests of a stream in their order. An error is sent as a message of the
+//! `ModelStreamInfer` handles the requests of a stream in their order. An error is sent as a message of the
 //! stream, unless the client asks for it as the stream's status.
 
 use std::pin::Pin;
@@ -32,7 +32,7 @@ use crate::servers::entry::RequestId;
 use crate::servers::errors::infer_status;
 use crate::servers::{Node, Peer, Security, starling_headers};
 
-/// Most requests of one stream that run or wait for their turn.
+/// Maximum number of requests of one stream that run or wait for their turn.
 pub(super) const STREAM_CONCURRENCY: usize = 64;
 /// If a client sends this metadata, the first error ends the stream with its status.
 const STREAM_STATUS_WANTED: &str = "triton_grpc_error";
@@ -57,7 +57,7 @@ pub(super) struct StreamCaller {
     is_of_messages: bool,
 }
 
-/// Answers the requests of a stream, until it ends or the node stops.
+/// Handles the requests of a stream, until it ends or the node stops.
 pub(super) fn answers(
     caller: StreamCaller,
     requests: Streaming<ModelInferRequest>,
@@ -102,7 +102,7 @@ struct Failed {
 }
 
 impl StreamResponse {
-    /// Number of answers of this size that fit into `max_bytes`.
+    /// Number of responses of this size that fit into `max_bytes`.
     fn at_once(&self, max_bytes: u64) -> usize {
         usize::try_from(max_bytes / self.bytes.max(1) as u64)
             .map_or(STREAM_CONCURRENCY, |fit| fit.min(STREAM_CONCURRENCY))
@@ -170,7 +170,8 @@ impl StreamCaller {
         self.unread(self.inference.predict(Box::new(request), &context).await?)
     }
 
-    /// Answers the rows of `InferRows`, and passes each response to `send`. It ends early if the caller's token does.
+    /// Handles the rows of `InferRows`, and passes each response to `send`. It ends early if the caller's
+    /// token stops being valid.
     pub(super) async fn answer_rows(
         &self,
         request: &RequestRows,
@@ -203,7 +204,7 @@ impl StreamCaller {
         Ok(())
     }
 
-    /// Counts an answer as unread until it is sent.
+    /// Counts a response as unread until it is sent.
     fn unread(&self, mut answer: Prediction) -> Result<StreamResponse, InferError> {
         let bytes = answer.response.encoded_len();
         let unread = self.unsent().map_or(Ok(None), |unsent| unsent.leave_unread(bytes));

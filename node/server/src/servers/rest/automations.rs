@@ -1,5 +1,5 @@
-//! `POST /v1/automations/NAME` starts a run of an automation. The caller shows a token, or a signature of GitHub or MLflow over the
-//! body.
+//! `POST /v1/automations/NAME` starts a run of an automation. The caller presents a token, or a signature of
+//! GitHub or MLflow over the body.
 
 use std::sync::Arc;
 

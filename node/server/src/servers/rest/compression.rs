@@ -1,4 +1,4 @@
-//! Compresses answers to predictions from a kilobyte on, if the client accepts gzip or deflate.
+//! Compresses prediction responses of a kilobyte or more, if the client accepts gzip or deflate.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -13,19 +13,19 @@ use tower_http::compression::predicate::SizeAbove;
 
 use crate::servers::answer_body::ResponseBody;
 
-/// Smaller answers are never compressed.
+/// Smaller responses are never compressed.
 const COMPRESSED_BYTES_MIN: u64 = 1024;
 
-/// Compression for predictions only. Some common clients say that they accept compressed answers, but only
+/// Compression for predictions only. Some common clients say that they accept compressed responses, but only
 /// decompress predictions.
 fn layer() -> CompressionLayer<SizeAbove> {
     CompressionLayer::new().compress_when(SizeAbove::new(COMPRESSED_BYTES_MIN))
 }
 
-/// Compresses the answer if the request headers allow it.
+/// Compresses the response if the request headers allow it.
 pub(super) async fn negotiate(headers: &HeaderMap, mut answer: Response<Bytes>) -> Response<ResponseBody> {
     let Some(accepted) = headers.get(header::ACCEPT_ENCODING) else {
-        // The answer would be compressed for other clients, so caches must know that it varies.
+        // The response would be compressed for other clients, so caches must know that it varies.
         if answer.body().len() as u64 >= COMPRESSED_BYTES_MIN {
             answer.headers_mut().append(header::VARY, HeaderValue::from(header::ACCEPT_ENCODING));
         }
@@ -68,7 +68,7 @@ mod tests {
 
     async fn described(response: Response<Body>) -> String {
         let (mut head, body) = response.into_parts();
-        // The router sets this header, and hyper sets it for the other answer.
+        // The router sets this header, and hyper sets it for the other response.
         head.headers.remove(header::CONTENT_LENGTH);
         let mut headers: Vec<String> =
             head.headers.iter().map(|(name, value)| format!("{name}={}", value.to_str().unwrap())).collect();

@@ -29,7 +29,7 @@ pub struct RestError {
     /// Whether the text comes in an object of its own.
     in_object: bool,
     is_logged: bool,
-    /// The response of a remote service, which takes the place of the text.
+    /// The response of a remote service, which replaces the text.
     reply: Option<Box<RawReply>>,
 }
 

@@ -24,7 +24,7 @@ use crate::servers::limits::{self, BodyLimit};
 use crate::servers::read_timeouts::ReadLimits;
 use crate::servers::{Node, feedback};
 
-/// Most items in one request. Each takes far more memory than its text.
+/// Maximum number of items in one request. Each takes far more memory than its text.
 const REST_ITEMS_MAX: usize = 100_000;
 const BODY_MAX: BodyLimit = BodyLimit::Fixed(16 << 20);
 const LINES: [&str; 4] =
@@ -42,8 +42,8 @@ enum Sent {
     Many(Vec<Result<ParsedFeedback, Receipt>>),
 }
 
-/// Answers each piece in order. For several pieces the status is 200, and the verdicts say which ones were
-/// refused.
+/// Returns a result for each item in order. For several items the status is 200, and the verdicts say which
+/// ones were refused.
 pub(super) async fn record(
     State(node): State<Arc<Node>>,
     Extension(auth): Extension<AuthContext>,

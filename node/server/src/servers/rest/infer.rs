@@ -1,4 +1,4 @@
-//! `POST …/infer` answers a prediction, and shares its steps with the endpoints for rows and texts.
+//! `POST …/infer` handles a prediction, and shares its steps with the endpoints for rows and texts.
 //!
 //! A plain request is answered before the router, which would take longer than a small model. If the body has
 //! to be decompressed or the path decoded, the router calls the same function.
@@ -40,10 +40,10 @@ const JSON_BYTES: HeaderName = HeaderName::from_static("inference-header-content
 const BINARY: HeaderValue = HeaderValue::from_static("application/octet-stream");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const IMAGE: &[u8] = b"image/";
-/// Usual number of headers of an answer: its form, its decision and its request.
+/// Usual number of headers of a response: its format, its decision and its request.
 const ANSWER_HEADERS: usize = 12;
 
-/// Answers a plain prediction. Returns the request if the router has to handle it.
+/// Handles a plain prediction. Returns the request if the router has to handle it.
 pub(in crate::servers) async fn answer<B>(
     node: &Node,
     request: Box<Request<B>>,
@@ -72,7 +72,7 @@ where
     Ok(finish(answer, caller, &head.headers).await)
 }
 
-/// Answers a prediction that came through the router.
+/// Handles a prediction that came through the router.
 pub(super) async fn answer_routed(
     State(node): State<Arc<Node>>,
     target: ModelPath,
@@ -101,7 +101,7 @@ pub(super) async fn finish(
     negotiate(headers, answer).await
 }
 
-/// Answers a prediction, with a body that is not compressed any more.
+/// Handles a prediction, with a body that is not compressed any more.
 async fn predict<B>(
     node: &Node,
     target: ModelPath,
@@ -144,7 +144,7 @@ where
     run_inference(node, Box::new(request), caller, headers, form).await
 }
 
-/// Most bytes of a request for a prediction.
+/// Maximum number of bytes of a request for a prediction.
 pub(super) fn request_limit(node: &Node) -> BodyLimit {
     BodyLimit::MaxRequestBytes(usize::try_from(node.settings.max_request_bytes).unwrap_or(usize::MAX))
 }
@@ -161,7 +161,7 @@ where
     Ok(limits::read(body, limit, ReadLimits::new(node, inference)).await?)
 }
 
-/// Asks a model, and writes its answer in the form that the client wants.
+/// Runs a prediction, and writes the response in the requested format.
 pub(super) async fn run_inference(
     node: &Node,
     request: Box<ModelInferRequest>,

@@ -102,7 +102,7 @@ pub(super) fn router(node: &Arc<Node>) -> Router {
         .with_state(node.clone())
 }
 
-/// Leads browsers to the pages. For everybody else, this is the liveness check of KServe's V1 protocol.
+/// Redirects browsers to the web UI. For everybody else, this is the liveness check of KServe's V1 protocol.
 async fn root(headers: HeaderMap) -> Response {
     let accepted = headers.get(header::ACCEPT).and_then(|accepted| accepted.to_str().ok());
     if accepted.is_some_and(|accepted| accepted.contains("text/html")) {

@@ -69,7 +69,7 @@ fn openai_model(name: &str) -> Value {
     json!({ "id": name, "object": "model", "created": 0, "owned_by": "starling" })
 }
 
-/// Names of the models that the caller may ask.
+/// Names of the models that the caller may access.
 fn names(node: &Node, auth: &AuthContext) -> Result<Vec<String>, RestError> {
     let state = node.running()?.consensus.applied().state;
     let models = state.models.iter().map(|model| model.name.as_str());

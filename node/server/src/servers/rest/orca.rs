@@ -1,4 +1,4 @@
-//! The load header of ORCA. If a request has the header `endpoint-load-metrics-format`, its answer reports
+//! The load header of ORCA. If a request has the header `endpoint-load-metrics-format`, its response reports
 //! how loaded this node is.
 
 use http::{HeaderMap, HeaderName, HeaderValue};

@@ -30,7 +30,7 @@ struct LoadRequest {
     parameters: Option<Map<String, Value>>,
 }
 
-/// Answers with a bare list, like Triton.
+/// Responds with a bare list, like Triton.
 pub(super) async fn index(
     State(node): State<Arc<Node>>,
     Extension(auth): Extension<AuthContext>,
@@ -63,7 +63,7 @@ pub(super) async fn load(
     let LoadRequest { parameters } = read(&node, &headers, body).await?;
     let given = parameters.iter().flatten().find(|(_, value)| !value.is_null());
     repository::load(&node, &model, given.map(|(key, _)| key.as_str()), None).await?;
-    // KServe answers in this way. Triton answers with an empty body, and its clients ignore the body.
+    // KServe responds in this way. Triton responds with an empty body, and its clients ignore the body.
     Ok(json_response(StatusCode::OK, &json!({ "name": model, "load": true })))
 }
 

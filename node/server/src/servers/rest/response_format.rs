@@ -11,7 +11,7 @@ pub(super) trait ResponseFormat: Send + 'static {
         AsSent::default()
     }
 
-    /// The answer has only the returned rows of the request, in their order.
+    /// The response has only the returned rows of the request, in their order.
     fn keep_rows(&mut self, _: &ServedList) {}
 
     /// Number of raw bytes in the outputs that are written as JSON.
@@ -22,7 +22,7 @@ pub(super) trait ResponseFormat: Send + 'static {
         false
     }
 
-    /// Writes the body of an answer with raw outputs. An error says what cannot be written.
+    /// Writes the body of a response with raw outputs. An error explains what cannot be written.
     fn encode(&self, answer: &ModelInferResponse, decided: DecisionFields<'_>) -> Result<Encoded, String>;
 }
 

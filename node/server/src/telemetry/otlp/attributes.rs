@@ -18,8 +18,8 @@ pub(super) fn number(name: impl Into<String>, value: i64) -> KeyValue {
     attribute(name, Value::IntValue(value))
 }
 
-/// Describes this process. `instance` is the address of its metrics, as Prometheus calls it. What the user
-/// has `named` wins.
+/// Describes this process. `instance` is the address of its metrics, as Prometheus calls it. The user's
+/// attributes in `named` take precedence.
 pub(super) fn resource(instance: &str, named: &BTreeMap<String, String>) -> Resource {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let mut attributes = BTreeMap::from(

@@ -1,8 +1,9 @@
-//! Converts the times that were measured in this process to times of day.
+//! Converts monotonic times of this process to wall-clock times.
 
 use std::time::Instant;
 
-/// The present in both forms. It is read anew for each message, because the machine's clock may be set.
+/// The current time on both clocks. It is read again for each message, because the machine's clock may be
+/// set.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Clock {
     pub(super) now: Instant,

@@ -26,10 +26,10 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(10);
 /// Longest pause if the Collector names one.
 const NAMED_PAUSE_MAX: Duration = Duration::from_secs(300);
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
-/// The log has one line in this time about telemetry that does not arrive.
+/// Minimum interval between log lines about failed exports.
 const COMPLAIN_EVERY: Duration = Duration::from_secs(60);
 
-/// The way to one target.
+/// The sender for one export target.
 pub(super) struct OtlpSender {
     target: ExportTarget,
     client: Client,
@@ -166,8 +166,8 @@ fn encoded(message: &(impl Message + Serialize), target: &ExportTarget) -> Resul
     Ok(body.into())
 }
 
-/// Leaves out the fields without a value. The Collector refuses a whole message for one `null` in the place of
-/// a number.
+/// Leaves out the fields without a value. The Collector refuses a whole message for one `null` instead of a
+/// number.
 fn as_json(message: &impl Serialize) -> serde_json::Result<Vec<u8>> {
     fn drop_nulls(value: &mut Value) {
         match value {

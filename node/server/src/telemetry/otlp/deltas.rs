@@ -1,4 +1,4 @@
-//! Turns totals into differences since the last export, for services that do not subtract themselves.
+//! Converts cumulative metrics to deltas since the last export, for backends that need delta temporality.
 
 use std::collections::HashMap;
 
@@ -44,7 +44,7 @@ impl ExportedTotals {
     }
 
     /// Subtracts these totals, which were exported at `started`, from newer ones. A total that has become
-    /// smaller was counted anew, and stays as it is.
+    /// smaller was reset, and stays as it is.
     pub(super) fn subtract_from(&self, totals: &mut [Metric], started: u64) {
         let delta = AggregationTemporality::Delta.into();
         for Metric { name, data, .. } in totals {

@@ -21,12 +21,12 @@ use super::clock::Clock;
 
 /// Lines that may wait for the exporter. Further ones are dropped and counted.
 const WAITING_MAX: usize = 4_096;
-/// Longer values are cut here.
+/// Longer values are truncated here.
 const VALUE_BYTES_MAX: usize = 16 << 10;
 /// Field of a span that holds the id of a trace in hexadecimal digits.
 const TRACE_ID: &str = "trace_id";
-/// Lines of the exporter itself, and of the libraries that send for it, stay here: each export would cause
-/// another one.
+/// Lines of the exporter itself, and of the libraries that send for it, are not exported: each export would
+/// cause another one.
 const EXPORTER: &str = "starling_server::telemetry::otlp";
 const LIBRARIES: [&str; 7] =
     ["h2", "hyper", "hyper_rustls", "hyper_util", "reqwest", "rustls", "tokio_rustls"];
@@ -38,7 +38,7 @@ pub struct LogExportLayer {
 }
 
 impl LogExportLayer {
-    /// Returns the other end as well. `dropped` counts the lines for which there is no room.
+    /// Returns the other end as well. `dropped` counts the lines for which there is no capacity.
     pub(super) fn new(capacity: Option<usize>, dropped: IntCounter) -> (Self, mpsc::Receiver<LogRecord>) {
         let (lines, waiting) = mpsc::channel(capacity.unwrap_or(WAITING_MAX));
         (Self { lines, dropped }, waiting)
@@ -100,7 +100,7 @@ impl Fields {
         self.attributes.push(attribute(field.name(), value));
     }
 
-    /// Adds what is not known yet. Spans inside each other may have the same fields.
+    /// Adds the fields that are not set yet. Nested spans may have the same fields.
     fn add(&mut self, of_span: &Self) {
         for attribute in &of_span.attributes {
             if self.attributes.iter().all(|known| known.key != attribute.key) {

@@ -57,7 +57,7 @@ pub(super) fn totals(families: &[MetricFamily], period: ExportPeriod) -> Vec<Met
     families.iter().filter_map(described).collect()
 }
 
-/// JSON has no form for values that are not finite.
+/// JSON has no representation for values that are not finite.
 fn numbers<'a>(
     values: impl Iterator<Item = (&'a proto::Metric, f64)>,
     period: ExportPeriod,
@@ -107,7 +107,7 @@ mod tests {
 
     use super::*;
 
-    /// The expected metrics are those that a Collector has written down.
+    /// The expected metrics are those that a Collector has recorded.
     #[test]
     fn a_registry_arrives_as_a_collector_reads_it() {
         let registry = Registry::new();

@@ -50,7 +50,7 @@ pub(super) static DROPPED: LazyLock<IntCounterVec> = LazyLock::new(|| {
     IntCounterVec::new(opts, &["signal"]).expect("valid names")
 });
 
-/// The export that the environment asks for, before the node has started.
+/// The export that the environment configures, before the node has started.
 pub struct Exporter {
     settings: OtlpSettings,
     tracer: Option<Tracer>,
@@ -62,7 +62,7 @@ pub struct Exporter {
 }
 
 impl Exporter {
-    /// Also returns the beginning of the way for lines of the log, and what is wrong with the variables.
+    /// Also returns the layer that exports log lines, and warnings about invalid variables.
     pub fn from_environment() -> (Self, Option<LogExportLayer>, Vec<String>) {
         let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
         let (settings, invalid) =

@@ -18,7 +18,8 @@ use super::settings::{ExportTarget, OtlpProtocol};
 pub(super) const PREFIX_BYTES: usize = 5;
 const REASON_CHARACTERS_MAX: usize = 200;
 
-/// Items that a Collector has left out of a message that it took. The reason may also come without any.
+/// Items that a Collector rejected from a message that it accepted. There may be a reason even if it rejected
+/// none.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct PartialSuccess {
     pub(super) items: u64,
@@ -30,7 +31,7 @@ pub(super) struct PartialSuccess {
 pub(super) struct ExportFailure {
     pub(super) reason: String,
     pub(super) is_transient: bool,
-    /// Time that the Collector wants to be left alone.
+    /// Retry delay that the Collector requested.
     pub(super) pause: Option<Duration>,
 }
 
@@ -67,7 +68,7 @@ struct RetryDelay {
 }
 
 impl ExportFailure {
-    /// A failure that the next try may not meet.
+    /// A transient failure.
     pub(super) fn retryable(reason: String) -> Self {
         Self { reason, is_transient: true, pause: None }
     }
@@ -170,7 +171,7 @@ fn retry_delay(metadata: &HeaderMap) -> Option<Duration> {
     Some(Duration::from_secs(delay.seconds).saturating_add(Duration::from_nanos(delay.nanos.into())))
 }
 
-/// Both mistakes in an address lead to a 404, and look alike from the outside.
+/// Both mistakes in an address lead to a 404, and look the same from the outside.
 fn wrong_path(target: &ExportTarget) -> String {
     let path = target.url.path();
     let usual = target.signal.path();
@@ -182,7 +183,7 @@ fn wrong_path(target: &ExportTarget) -> String {
     format!("the collector returned 404, so it knows no {path}: {variable} {advice}")
 }
 
-/// The answers for all three signals have the same fields.
+/// The responses for all three signals have the same fields.
 fn partial_success_in_protobuf(body: &[u8]) -> Option<PartialSuccess> {
     let said = ExportTraceServiceResponse::decode(body).ok()?.partial_success?;
     partial_success(u64::try_from(said.rejected_spans).unwrap_or(0), &said.error_message)
@@ -192,7 +193,7 @@ fn partial_success_in_json(body: &[u8]) -> Option<PartialSuccess> {
     let answer: Value = serde_json::from_slice(body).ok()?;
     let said = answer.get("partialSuccess")?.as_object()?;
     let count = said.iter().find(|(name, _)| name.starts_with("rejected")).map(|(_, count)| count);
-    // JSON has 64-bit numbers as texts.
+    // JSON has 64-bit numbers as strings.
     let count = count.and_then(|count| count.as_u64().or_else(|| count.as_str()?.parse().ok()));
     partial_success(count.unwrap_or(0), said.get("errorMessage").and_then(Value::as_str).unwrap_or_default())
 }

@@ -17,7 +17,7 @@ const ALL: u64 = 1 << 63;
 pub(super) struct Sampler {
     /// Whether a request with a `traceparent` is traced if its caller is.
     follows_caller: bool,
-    /// Number out of [`ALL`] for the other requests.
+    /// Sampling threshold for the other requests, out of [`ALL`].
     taken: u64,
 }
 

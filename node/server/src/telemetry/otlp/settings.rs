@@ -43,7 +43,7 @@ pub(super) struct ExportTarget {
     /// The variable that named the address.
     pub(super) named_by: String,
     pub(super) headers: HeaderMap,
-    /// Longest wait for one answer.
+    /// Longest wait for one response.
     pub(super) timeout: Duration,
     pub(super) is_compressed: bool,
     /// File in PEM with an authority that is trusted besides those of the machine.
@@ -54,11 +54,11 @@ pub(super) struct ExportTarget {
 /// How spans or log records are collected into messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Batching {
-    /// Most items in one batch.
+    /// Maximum number of items in one batch.
     pub(super) size: usize,
     /// Time to wait for further items after the first.
     pub(super) delay: Duration,
-    /// Most items that wait for their export. `None` stands for the default of the queue.
+    /// Maximum number of items that wait for their export. `None` means the default of the queue.
     pub(super) queue_size: Option<usize>,
 }
 
@@ -111,7 +111,7 @@ impl TelemetrySignal {
 }
 
 impl ExportTarget {
-    /// The address without its path, and without a password that may stand before the host.
+    /// The address without its path, and without a password that may precede the host.
     pub(super) fn server(&self) -> String {
         self.url.origin().ascii_serialization()
     }

@@ -12,7 +12,8 @@ use tonic::Code;
 use super::attributes::{number, scope, text};
 use super::clock::Clock;
 
-/// Flags of a span: it is sampled, it says where its parent is, and its parent is in another process.
+/// Flags of a span: it is sampled, it is known whether its parent is remote, and its parent is in another
+/// process.
 const SAMPLED: u32 = 0x001;
 const PARENT_IS_KNOWN: u32 = 0x100;
 const PARENT_IS_REMOTE: u32 = 0x200;
@@ -81,7 +82,7 @@ pub(super) fn described(span: Span, clock: Clock) -> Message {
     }
 }
 
-/// How the work of a span has ended.
+/// The outcome of a span.
 #[derive(Default)]
 struct Ending {
     /// The status code as an attribute.
@@ -161,7 +162,7 @@ mod tests {
         message.attributes.iter().map(|attribute| format!("{}={}", attribute.key, value(attribute))).collect()
     }
 
-    /// The expected message is one that a Collector has written down.
+    /// The expected message is one that a Collector has recorded.
     #[test]
     fn a_call_has_the_ids_times_and_flags_that_a_collector_reads() {
         let work = SpanWork::Call { method: "inference.GRPCInferenceService/ModelInfer".to_owned() };

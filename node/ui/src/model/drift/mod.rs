@@ -1,5 +1,5 @@
-//! `/ui/models/{model}/drift`: the distribution of each input in a time range, beside that in the training data or
-//! in the period before.
+//! `/ui/models/{model}/drift`: the distribution of each input in a time range, compared with that in the
+//! training data or in the period before.
 
 mod over_time;
 
@@ -25,13 +25,13 @@ use super::report::{self, flag_value, short};
 use super::{find, is_recorded};
 
 const LAST_DEFAULT: Duration = Duration::from_hours(24);
-/// Most columns that are drawn. The drifted ones come first.
+/// Maximum number of columns that are drawn. The drifted ones come first.
 const PLOTS_MAX: usize = 120;
 /// Values of the parameter `against`.
 const REFERENCE: &str = "reference";
 const EARLIER: &str = "earlier";
 
-/// The comparison that the address asks for.
+/// The comparison that the URL selects.
 struct Question<'a> {
     model: &'a str,
     last: Duration,
@@ -41,7 +41,7 @@ struct Question<'a> {
     zone: &'a str,
     /// The versions that have a reference, each with the revision of its resource.
     references: Vec<(&'a str, u64)>,
-    /// The version with the most traffic, unless the address names another.
+    /// The version with the most traffic, unless the URL selects another.
     version: &'a str,
     uses_reference: bool,
     /// Explains why the time range in the address cannot be used.
@@ -265,11 +265,11 @@ fn histogram(column: &ColumnDrift, baseline: &str) -> Markup {
         });
         low + (high - low) * (sums.take_while(|sum| *sum < 0.5).count() as f64 + 0.5) / bins.len() as f64
     };
-    // The labels must differ also if the range is narrow and far from 0.
+    // The labels must differ even if the range is narrow and far from 0.
     let digits = 3 + (low.abs().max(high.abs()) / (high - low)).log10().clamp(0.0, 12.0) as i32;
     let [before, now] =
         [median(|bin| bin.baseline), median(|bin| bin.current)].map(|median| short(median, digits));
-    // The bins of whole numbers begin and end halfway between them.
+    // The bins of integers begin and end halfway between them.
     let inset = if [low, high].iter().all(|edge| edge.fract().abs() == 0.5) { 0.5 } else { 0.0 };
     let ticks = [low + inset, f64::midpoint(*low, *high), high - inset];
     let before_steps = steps(|bin| bin.baseline);
@@ -299,7 +299,7 @@ pub(crate) async fn page(visit: PageRequest, Path(name): Path<String>, headers: 
         tokio::join!(find(api, &name), api.all_resources(DriftReference::NAME), is_recorded(api, &name));
     let model = model?;
     let question = Question::new(&model, &stored?, view);
-    // A link from another site reads nothing by itself.
+    // A link from another site must not start a query of the inference log.
     let found = if question.problem.is_none() && query::is_own(&headers) {
         let request = question.request();
         let caller = api.clone();

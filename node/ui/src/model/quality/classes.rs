@@ -11,7 +11,7 @@ use super::super::super::view::PageContext;
 use super::super::report;
 use super::{cell, curves, title};
 
-/// Most classes in the matrix. The most frequent ones are shown.
+/// Maximum number of classes in the matrix. The most frequent ones are shown.
 const CLASSES_MAX: usize = 12;
 /// Classes of `page.css`, for cells with a growing share of their row.
 const SHADES: [&str; 5] = ["shade0", "shade1", "shade2", "shade3", "shade4"];

@@ -26,8 +26,8 @@ pub(super) struct Decline {
     pub(super) loss: f64,
 }
 
-/// Before the segment's version has an estimate, the version with the most rows stands in for it. So a fault that came
-/// with a version shows as a decline too.
+/// Before the segment's version has an estimate, the version with the most rows is used instead. So a fault
+/// that came with a version shows as a decline too.
 pub(super) fn history(
     measured: &QualityResponse,
     segment: &QualityGroup,

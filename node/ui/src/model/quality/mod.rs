@@ -43,7 +43,7 @@ const COVERED_CLASSES_MAX: usize = 5;
 /// The result of the slow part of the page.
 pub(crate) struct QualityPanel {
     measured: QualityResponse,
-    /// Changes of the traffic split, the newest first, with their words.
+    /// Changes of the traffic split, the newest first, with their labels.
     changes: Vec<(Timestamp, String)>,
 }
 
@@ -344,7 +344,7 @@ pub(crate) async fn page(visit: PageRequest, Path(name): Path<String>, headers: 
     }
     let range = Range::new(view);
     let found = match &range {
-        // A link from another site reads nothing by itself.
+        // A link from another site must not start a query of the inference log.
         Ok(range) if query::is_own(&headers) => {
             let key = format!("{name} {revision:?} {range:?}");
             api.leader.qualities.renew_on_reload(&key, &headers);

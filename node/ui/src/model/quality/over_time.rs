@@ -11,7 +11,7 @@ use super::super::super::view::PageContext;
 use super::super::report::TimeAxis;
 use super::{COVERAGE, Estimate, QualityPanel, estimate, number, range, time, title};
 
-/// Most changes of the traffic split that are marked.
+/// Maximum number of changes of the traffic split that are marked.
 const CHANGES_MAX: usize = 20;
 
 pub(super) fn show(found: &QualityPanel, metric: &str, grid: &TimeAxis, view: &PageContext) -> Markup {

@@ -20,7 +20,7 @@ struct Ranked<'a> {
     overall: f64,
     /// How much worse the segment is than its version; negative if it is better.
     gap: f64,
-    /// Whether the intervals of the segment and of its version are apart.
+    /// Whether the intervals of the segment and of its version do not overlap.
     is_clearly_worse: bool,
     history: History,
     decline: Option<Decline>,

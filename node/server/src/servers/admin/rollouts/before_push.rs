@@ -1,4 +1,5 @@
-//! Makes the checks of a rollout's start for a version that `starling release` has only inspected, in a copy of the state.
+//! Runs a rollout's start checks on a copy of the state, for a version that `starling release` has inspected
+//! but not pushed.
 
 use starling_api::signature_diff::differences;
 use starling_domain::models::{CLASSES_SINCE, OutputClasses, VersionSettings};

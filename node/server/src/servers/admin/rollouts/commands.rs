@@ -1,4 +1,4 @@
-//! Builds the commands that depend on the current state: which version is meant, and the names of the arms.
+//! Builds the commands that depend on the current state: they resolve versions and the names of the arms.
 
 use std::sync::Arc;
 
@@ -37,7 +37,7 @@ pub(super) async fn start(
     AdminWrite::new(&request_id, command)
 }
 
-/// Returns the plan with a version in every place.
+/// Returns the plan with every version resolved.
 pub(super) fn resolved_by(
     state: &State,
     name: &str,
@@ -61,8 +61,8 @@ fn known_run<'a>(state: &'a State, name: &RolloutName, again: bool) -> Option<&'
     state.rollouts.get(name.as_str()).filter(|known| !(again && known.is_over()))
 }
 
-/// Fills in missing versions. For a new rollout this is the version with the whole route. A known rollout
-/// keeps the version it began with, so that its plan is still the same after the route has moved.
+/// Fills in missing versions. For a new rollout this is the version with all traffic. A known rollout keeps
+/// the version it started with, so that its plan is still the same after the route has moved.
 fn with_versions(
     state: &State,
     name: RolloutName,
@@ -84,8 +84,8 @@ fn with_versions(
     Ok((name, resolved))
 }
 
-/// Error for a plan without a stable version: another rollout controls the weights, or no version has the
-/// whole route.
+/// Error for a plan without a stable version: another rollout controls the weights, or no version has all
+/// traffic.
 fn no_stable_version(state: &State, name: &RolloutName, model: &ModelName) -> Status {
     if let Some(owner) = state.rollouts.owner_of(model) {
         let model = model.clone();

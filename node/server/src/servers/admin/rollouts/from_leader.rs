@@ -1,5 +1,5 @@
-//! Asks the leader for its counts and conclusions about rollouts. A node that a peer asks, and that does not
-//! lead, answers with an error.
+//! Fetches rollout counts and verdicts from the leader. A node that is not the leader returns an error for
+//! these peer requests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -104,7 +104,7 @@ fn leader(running: &RunningNode) -> Result<starling_domain::NodeId, Status> {
     running.consensus.status().leader.ok_or_else(|| Status::unavailable("there is no leader"))
 }
 
-/// Repeats the question, also across an election, until there is an answer or the time is up.
+/// Retries the request, also across an election, until there is a response or the time is up.
 async fn until<T, F: Future<Output = Result<T, Status>>>(
     timeout: Duration,
     ask: impl Fn() -> F,

@@ -1,4 +1,4 @@
-//! Shows what the gates of a rollout saw over time.
+//! Returns the values of a rollout's gates over time.
 
 use std::sync::Arc;
 

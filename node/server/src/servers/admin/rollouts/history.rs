@@ -19,7 +19,7 @@ use crate::servers::node::RunningNode;
 
 /// Number of events that are read at a time.
 const PAGE: usize = 256;
-/// Most entries that wait for a slow client.
+/// Maximum number of entries that wait for a slow client.
 const WAITING_MAX: usize = 64;
 
 pub(super) fn stream(

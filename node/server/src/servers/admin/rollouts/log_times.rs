@@ -20,13 +20,13 @@ struct Moment {
     log_us: u64,
 }
 
-/// The time window that will be forgotten.
+/// The time window whose rewards will be discarded.
 pub(super) struct Window {
     /// First moment in log time.
     pub(super) from: LogTime,
     /// Last moment in log time.
     pub(super) to: LogTime,
-    /// The window by the wall clock, extended to whole slices and cut off at the present.
+    /// The window by the wall clock, extended to whole slices and capped at the present.
     pub(super) forgotten_unix_us: Range<u64>,
 }
 

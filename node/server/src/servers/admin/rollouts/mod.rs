@@ -1,4 +1,4 @@
-//! The service `Rollouts`. Writes become commands of the log. The leader answers questions about counts and
+//! The service `Rollouts`. Writes become commands of the log. The leader serves queries about counts and
 //! gates.
 
 mod before_push;
@@ -34,7 +34,7 @@ use crate::servers::node::RunningNode;
 pub use from_leader::PeerRolloutService;
 
 impl AdminService {
-    /// Proposes what a person wants, who may have seen this revision of the rollout.
+    /// Proposes a user's command, optionally with the revision of the rollout that the user saw.
     async fn steer(
         &self,
         caller: Caller,

@@ -51,7 +51,7 @@ impl<'a> VersionLabels<'a> {
     }
 }
 
-/// Converts what the log knows of a rollout.
+/// Converts the replicated state of a rollout.
 pub(super) fn rollout(state: &State, rollout: &Rollout) -> wire::Rollout {
     let labels = VersionLabels::from_state(state, rollout);
     let owns = state.rollouts.owner_of(&rollout.spec.model).is_some_and(|owner| owner.name == rollout.name);

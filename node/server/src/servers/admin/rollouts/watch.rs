@@ -14,7 +14,7 @@ use crate::servers::auth_context::ModelPatterns;
 
 const EVERY: Duration = Duration::from_secs(1);
 const EVERY_LEAST: Duration = Duration::from_millis(100);
-/// After this time without an answer of the leader, only the state from the log is sent.
+/// After this time without a response of the leader, only the state from the log is sent.
 const LEADER_LIMIT: Duration = Duration::from_secs(2);
 
 pub(super) fn stream(

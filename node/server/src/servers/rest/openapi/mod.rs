@@ -21,7 +21,7 @@ use super::json_response;
 use super::target::ModelPath;
 use crate::servers::{AdminService, AuthContext, Node, least_role};
 
-/// The document does not wait longer for the node that has the sample.
+/// Timeout for fetching the sample from another node.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn of_server() -> Result<Response, RestError> {

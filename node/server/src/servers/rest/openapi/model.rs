@@ -10,9 +10,9 @@ use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
 use super::super::target::ModelPath;
 use super::server::reference;
 
-/// Most values in an example. An image of 224 by 224 pixels fits.
+/// Maximum number of values in an example. An image of 224 by 224 pixels fits.
 const EXAMPLE_VALUES_MAX: i64 = 160_000;
-/// Most values in an example that is repeated for every route.
+/// Maximum number of values in an example that is repeated for every route.
 const REPEATED_VALUES_MAX: i64 = 4_096;
 
 pub(super) fn document(

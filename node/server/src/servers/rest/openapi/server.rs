@@ -28,7 +28,8 @@ struct Operation {
     paths: Map<String, Value>,
     tag: String,
     summary: String,
-    /// Names among the `components`: of parameters beside those of the path, and of the two bodies' schemas.
+    /// Names among the `components`: of parameters other than those of the path, and of the two bodies'
+    /// schemas.
     #[serde(default)]
     parameters: Vec<String>,
     request: Option<String>,

@@ -31,7 +31,7 @@ async fn the_document_has_every_route_and_no_other() {
             let request = Request::builder().method(&method).uri(&path).body(Body::empty()).unwrap();
             let status = router(&node).oneshot(request).await.unwrap().status();
             let is_refused = [StatusCode::METHOD_NOT_ALLOWED, StatusCode::NOT_IMPLEMENTED].contains(&status);
-            // The root answers every method alike.
+            // The root responds to every method in the same way.
             if !is_refused && (pattern != "/" || method == Method::GET) {
                 served.insert((pattern, method.to_string()));
             }

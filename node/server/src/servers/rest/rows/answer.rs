@@ -1,4 +1,4 @@
-//! Writes the outputs of a prediction as plain JSON, in the form that goes with the request's envelope.
+//! Writes the outputs of a prediction as plain JSON, in the format that matches the request's envelope.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -338,7 +338,7 @@ impl<'a> Tensor<'a> {
     }
 }
 
-/// The parameters of the answer that go into its body: explanations, and the defaults that lookups used.
+/// The parameters of the response that go into its body: explanations, and the defaults that lookups used.
 #[derive(Default)]
 struct Notes<'a> {
     texts: Vec<(&'a str, &'a str)>,

@@ -1,5 +1,6 @@
-//! Answers rows of plain JSON at `/v1/models/M:predict`, `:explain` and `/v1/models/M/invocations`. Each request
-//! becomes one of the Open Inference Protocol, so that it is routed, logged and counted like any other.
+//! Handles rows of plain JSON at `/v1/models/M:predict`, `:explain` and `/v1/models/M/invocations`. Each
+//! request becomes one of the Open Inference Protocol, so that it is routed, logged and counted like any
+//! other.
 
 mod answer;
 mod path;
@@ -39,7 +40,7 @@ use super::{models, wrong_method};
 use crate::servers::entry::Caller;
 use crate::servers::{Node, starling_headers};
 
-/// Answers a request that came through the router. Without a verb, the path names a model to describe.
+/// Handles a request that came through the router. Without a verb, the path names a model to describe.
 pub(super) async fn answer_routed(State(node): State<Arc<Node>>, mut request: Request<Body>) -> Response {
     let method = request.method().clone();
     match RowsPath::parse(request.uri().path()) {
@@ -63,7 +64,7 @@ pub(super) async fn answer_routed(State(node): State<Arc<Node>>, mut request: Re
     }
 }
 
-/// Answers a prediction, with a body that is not compressed any more.
+/// Handles a prediction, with a body that is not compressed any more.
 pub(super) async fn predict<B>(
     node: &Node,
     RowsPath { target, verb }: RowsPath,
@@ -93,7 +94,7 @@ where
         .map_err(|problem| refusal(problem.into(), &head.headers, &body))?,
     };
     let (request, answer) = split(read, &schema, dialect);
-    // The model may take long.
+    // Frees the memory early, because the model may run for a long time.
     drop((body, schema));
     let mut request =
         Box::new(ModelInferRequest { model_name: target.model, model_version: target.version, ..request });
@@ -157,7 +158,7 @@ fn refusal(problem: String, headers: &HeaderMap, body: &[u8]) -> RestError {
     }
 }
 
-/// Adds the query string to the parameters, because a bare row has no place for them. It overrides the body.
+/// Adds the query string to the parameters, because a bare row has no field for them. It overrides the body.
 pub(super) fn add_query(uri: &Uri, request: &mut ModelInferRequest) -> Result<(), RestError> {
     if uri.query().is_none() {
         return Ok(());

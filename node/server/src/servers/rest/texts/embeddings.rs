@@ -1,5 +1,5 @@
-//! `POST /v1/embeddings`, as the clients of OpenAI speak it. Any model answers whose only output is a vector
-//! for each text.
+//! The OpenAI-compatible `POST /v1/embeddings`. It works with any model whose only output is a vector for
+//! each text.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -39,9 +39,9 @@ struct EmbeddingsRequest<'a> {
     input: Texts<'a>,
     encoding_format: Option<Encoding>,
     dimensions: Option<NonZeroUsize>,
-    /// As servers of sentence-transformers take it.
+    /// The prompt to use, as in sentence-transformers servers.
     prompt_name: Option<String>,
-    /// Whether the texts are queries or documents, as the clients of Cohere, NVIDIA and Voyage say it.
+    /// Whether the texts are queries or documents, as the clients of Cohere, NVIDIA and Voyage specify it.
     input_type: Option<String>,
     /// Fields of other servers that would change the vectors.
     prompt: Option<IgnoredAny>,
@@ -55,11 +55,11 @@ struct EmbeddingsRequest<'a> {
 enum Encoding {
     #[default]
     Float,
-    /// Of little-endian FP32.
+    /// Base64 of little-endian FP32 values.
     Base64,
 }
 
-/// Form of the answer.
+/// Options for the response format.
 struct EmbeddingsForm {
     model: String,
     encoding: Encoding,
@@ -97,7 +97,7 @@ fn read(
         ),
     ])?;
     let metadata = metadata(node, models, &fields.model)?;
-    // A model without prompts embeds queries and documents alike.
+    // A model without prompts embeds queries and documents in the same way.
     if let (None, Some(input_type)) = (&fields.prompt_name, &fields.input_type)
         && node.running()?.inference.has_prompts(&fields.model)?
     {
@@ -187,7 +187,7 @@ impl ResponseFormat for EmbeddingsForm {
     }
 }
 
-/// Returns the beginning of a vector, with the length 1.
+/// Truncates a vector, and normalizes it to unit length.
 fn shortened(vector: &[u8], dimensions: usize) -> Vec<u8> {
     let (numbers, _) = vector.as_chunks::<4>();
     let numbers: Vec<f32> =
@@ -267,7 +267,7 @@ mod tests {
             embeddings(&form(Encoding::Base64, None)).unwrap(),
             list([vector(0, json!("AABAQAAAgEAAAEBB")), vector(1, json!("AAAAAAAAAAAAAIA/"))])
         );
-        // A vector without a direction stays as it is.
+        // A zero vector stays unchanged.
         assert_eq!(
             embeddings(&form(Encoding::Float, Some(2))).unwrap(),
             list([vector(0, json!([0.6, 0.8])), vector(1, json!([0.0, 0.0]))])

@@ -1,6 +1,5 @@
-//! Answers clients that send texts: embeddings as OpenAI has them, and reranking as Cohere has it. Each
-//! request becomes one of the Open Inference Protocol, so that it is routed, recorded and counted like any
-//! other.
+//! Text endpoints: OpenAI-compatible embeddings and Cohere-compatible reranking. Each request becomes one of
+//! the Open Inference Protocol, so that it is routed, logged and counted like any other.
 
 pub(super) mod embeddings;
 pub(super) mod rerank;
@@ -30,10 +29,10 @@ use crate::servers::rest::response_format::ResponseFormat;
 use crate::servers::{Node, Peer};
 
 pub(super) type RestCaller = (Extension<AuthContext>, Extension<Peer>, Extension<RequestId>);
-/// Returns the request for a model, and the form of its answer, from a body.
+/// Returns the request for a model, and the form of its response, from a body.
 type Read<F> = fn(&Node, &ModelPatterns, &[u8]) -> Result<(ModelInferRequest, F), RestError>;
 
-/// Asks a model what `read` finds in the body.
+/// Runs the request that `read` parses from the body.
 async fn answer<F: ResponseFormat>(
     node: &Node,
     (Extension(auth), Extension(peer), Extension(request_id)): RestCaller,
@@ -46,14 +45,14 @@ async fn answer<F: ResponseFormat>(
     let answer = async {
         let body = read_body(node, &head.headers, body).await?;
         let (request, form) = read(node, &caller.auth.models, &without_lone_surrogates(&body))?;
-        // The model may take long.
+        // Frees the memory early, because the model may run for a long time.
         drop(body);
         run_inference(node, Box::new(request), &caller, &head.headers, form).await
     };
     answer.await.map(|answer| answer.map(Body::from)).map_err(RestError::in_object)
 }
 
-/// Describes the inputs and outputs of a model that the caller may ask.
+/// Describes the inputs and outputs of a model that the caller may access.
 fn metadata(node: &Node, models: &ModelPatterns, model: &str) -> Result<ModelMetadataResponse, RestError> {
     models.check(model).map_err(InferError::from)?;
     let inference = &node.running()?.inference;

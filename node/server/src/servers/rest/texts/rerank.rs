@@ -1,5 +1,5 @@
-//! `POST /v1/rerank` and `/v2/rerank`, as the clients of Cohere speak them: says how well each document
-//! answers a query.
+//! The Cohere-compatible `POST /v1/rerank` and `/v2/rerank`, which score the relevance of each document to a
+//! query.
 
 use std::sync::Arc;
 
@@ -25,7 +25,8 @@ use crate::servers::rest::response_format::ResponseFormat;
 
 /// Outputs with scores from 0 to 1. A model whose own scores have other bounds gives both.
 const SCORES: [&str; 2] = ["relevance", "score"];
-/// Cohere's default for `max_tokens_per_doc` is 4,096, and LangChain always sends this value. Neither asks for a cut.
+/// Cohere's default for `max_tokens_per_doc` is 4,096, and LangChain always sends this value. Neither is a
+/// request for truncation.
 const DEFAULT_TOKENS_PER_DOCUMENT_MIN: usize = 4_000;
 
 /// Body of a request.
@@ -42,7 +43,7 @@ struct RerankRequest<'a> {
     max_chunks_per_doc: Option<usize>,
 }
 
-/// Form of the answer.
+/// Options for the response format.
 struct RankingForm {
     top_n: usize,
     /// Texts of the documents, if the client wants them back.
@@ -56,7 +57,7 @@ struct Ranking<'a> {
 
 #[derive(Serialize)]
 struct Ranked<'a> {
-    /// Place of the document in the request.
+    /// Index of the document in the request.
     index: usize,
     relevance_score: f32,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -8,9 +8,9 @@ use serde::Deserialize;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{Deserializer, Error, MapAccess, SeqAccess, Visitor};
 
-/// More texts than any model answers in one request.
+/// More texts than any model handles in one request.
 const TEXTS_MAX: usize = 65_536;
-/// Clients of OpenAI may send numbers of its own tokens, which stand for other words in other models.
+/// OpenAI clients may send token ids, which mean different tokens in other models.
 const EXPECTED: &str = "a text; token ids differ between models, so send texts: LangChain does with \
  `check_embedding_ctx_length=False`";
 
@@ -26,8 +26,8 @@ struct Document<'a> {
     text: Cow<'a, str>,
 }
 
-/// Replaces each escape that is half of a character by that of U+FFFD. JSON allows such escapes, and JavaScript writes
-/// one where a text was cut within an emoji.
+/// Replaces each escape that is a lone surrogate by that of U+FFFD. JSON allows such escapes, and JavaScript
+/// writes one where a text was cut within an emoji.
 pub(super) fn without_lone_surrogates(json: &[u8]) -> Cow<'_, [u8]> {
     const REPLACEMENT: &[u8] = br"\ufffd";
     const ESCAPE_BYTES: usize = REPLACEMENT.len();
