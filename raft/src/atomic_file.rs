@@ -8,7 +8,7 @@ use std::path::Path;
 /// Added to the name of a file while it is written. A crash can leave such a file behind.
 pub const TEMP_EXTENSION: &str = "tmp";
 
-/// Lets `write` fill a file beside `path`, syncs it, and renames it to `path`. Blocks.
+/// Lets `write` fill a temporary file next to `path`, syncs it, and renames it to `path`. Blocks.
 pub fn replace<T>(path: &Path, write: impl FnOnce(&File) -> io::Result<T>) -> io::Result<T> {
     // A device or a pipe, such as `/dev/null`, is written to and not replaced.
     if fs::metadata(path).is_ok_and(|found| !found.is_file()) {

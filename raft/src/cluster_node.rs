@@ -93,7 +93,7 @@ pub struct ClusterNodeConfig {
     pub voters_max: usize,
     /// A voter that is unhealthy for this long loses its vote.
     pub dead_after: Duration,
-    /// A member without a vote that is silent for this long is removed.
+    /// A member without a vote that is unresponsive for this long is removed.
     pub forget_after: Duration,
     /// Time between two rounds of gossip.
     pub gossip_interval: Duration,
@@ -137,7 +137,7 @@ pub enum StartError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct Fatal {
-    /// Tells people what has happened and what to do.
+    /// Explains to the operator what has happened and what to do.
     pub reason: String,
     pub kind: FatalKind,
 }
@@ -146,7 +146,7 @@ pub struct Fatal {
 pub enum FatalKind {
     /// The node recovers when it is started again.
     Transient,
-    /// Only a person can solve the problem. After a restart, the node would end in the same way.
+    /// Only an operator can solve the problem. After a restart, the node would end in the same way.
     Permanent,
     /// The node was removed from its cluster, and can only join again as a new member.
     Removed,
@@ -164,7 +164,7 @@ impl Fatal {
     }
 }
 
-/// The values that this node tells the other nodes about every second.
+/// The values that this node publishes to the other nodes, roughly every second.
 #[derive(Debug, Default)]
 struct Condition {
     load: AtomicU32,
@@ -200,8 +200,8 @@ impl ClusterNode {
     /// Locks the data directory, opens the log, listens for peers, and founds or joins a cluster if the node
     /// belongs to none. Returns once this node has an identity and its Raft core runs. The call may wait
     /// without limit for other nodes to appear. `on_listening` is called as soon as peers can dial.
-    /// `peer_services` are served beside Raft's on the peer port, behind the same checks of cluster id and
-    /// addressee.
+    /// `peer_services` are served together with Raft's on the peer port, behind the same checks of cluster id
+    /// and addressee.
     ///
     /// Cancelling is safe: grants, claims and writes made by then are on disk, and the next start continues
     /// from there.
@@ -281,9 +281,9 @@ impl ClusterNode {
         &self.data_dir.path
     }
 
-    /// Tells the cluster that this node is stopping. Returns when it no longer leads and has given up its vote if a
-    /// majority would be at risk, when nobody can take them, or after `limit`. The model files go with the vote,
-    /// and the voters that stay get the events that only this node has.
+    /// Notifies the cluster that this node is stopping. Returns when it no longer leads and has given up its vote
+    /// if a majority would be at risk, when no other node can take them, or after `limit`. The model files go with
+    /// the vote, and the voters that stay get the events that only this node has.
     pub async fn hand_over(&self, limit: Duration) {
         let votes = || {
             let metrics = self.consensus.raft().metrics();
@@ -294,7 +294,7 @@ impl ClusterNode {
         let deadline = Instant::now() + limit;
         let hand_over = async {
             self.health.hand_over().await;
-            // The leader's word may arrive before the entry that takes the vote.
+            // The leader's permission to stop may arrive before the entry that takes the vote.
             self.consensus.wait_for_settled_membership(SETTLES_WITHIN).await;
             if voted
                 && !votes()

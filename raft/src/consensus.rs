@@ -56,7 +56,7 @@ pub struct RaftStatus {
     pub purged_index: u64,
     pub voters: Vec<NodeId>,
     pub learners: Vec<NodeId>,
-    /// Whether this node has heard from a quorum, or from its leader, within the lease.
+    /// Whether this node has had contact with a quorum, or with its leader, within the lease.
     pub has_quorum: bool,
     /// Number of snapshots installed from a leader since this process started.
     pub snapshots_installed: u64,
@@ -205,7 +205,7 @@ impl Consensus {
         self.wait_applied(index, time_until(deadline).unwrap_or_default()).await
     }
 
-    /// Asks the leader how far the log is. A quorum confirms the leader after the call. A node that has
+    /// Gets the commit index from the leader. A quorum confirms the leader after the call. A node that has
     /// applied this index has every write that was acknowledged before the call.
     pub async fn read_index(&self, timeout: Duration) -> Result<LogIndex, ReadError> {
         let deadline = Instant::now() + timeout;
@@ -310,8 +310,8 @@ impl Consensus {
 }
 
 impl Core {
-    /// Returns the leader if it was heard within its lease. A silent leader may be dead or cut off, and
-    /// asking it would only cost time.
+    /// Returns the leader if it was in contact within its lease. An unresponsive leader may be dead or
+    /// partitioned, and calling it would only cost time.
     pub(crate) fn usable_leader(&self) -> Option<NodeId> {
         let status = self.status.borrow();
         if status.has_quorum { status.leader } else { None }
@@ -348,7 +348,7 @@ impl Core {
         }
     }
 
-    /// Explains to people why there is no leader.
+    /// Describes for users why there is no leader.
     pub(crate) fn why_no_leader(&self) -> String {
         let (reached, voters) = self.voters_reached();
         match self.status.borrow().leader {

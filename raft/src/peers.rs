@@ -99,7 +99,7 @@ struct Inner {
     links: Mutex<Links>,
     health: watch::Sender<ClusterHealth>,
     agreed_time: Mutex<Option<ClockReading>>,
-    /// For how long each silent member has been silent, at least.
+    /// A lower bound on the time for which each absent member has been unresponsive.
     absences: Mutex<BTreeMap<NodeId, Duration>>,
 }
 
@@ -157,7 +157,7 @@ impl Peers {
                 .is_some_and(|member| member.max_feature_level >= DIRECT_TLS_SINCE)
     }
 
-    /// Returns a channel to a node. It connects in the background, and anew when the address changes.
+    /// Returns a channel to a node. It connects in the background, and again when the address changes.
     pub fn channel(&self, node_id: NodeId) -> Result<PeerChannel, PeerUnavailable> {
         self.channel_on(node_id, ConnectionKind::Bulk)
     }
@@ -184,7 +184,8 @@ impl Peers {
         (*self.inner.agreed_time.lock())?.confirm_own()
     }
 
-    /// For how long a member has been silent. Time in which this node could not have heard it does not count.
+    /// For how long a member has been unresponsive. Time in which this node could not have reached it does
+    /// not count.
     pub(crate) fn absence(&self, node_id: NodeId) -> Duration {
         self.inner.absences.lock().get(&node_id).copied().unwrap_or_default()
     }
@@ -231,7 +232,7 @@ impl Peers {
         self.inner.raft_addresses.lock().get(&node_id).cloned()
     }
 
-    /// Records a node's address from Raft's membership or from the answer to a join. It is used only if no
+    /// Records a node's address from Raft's membership or from the response to a join. It is used only if no
     /// other source knows the node.
     pub(crate) fn learn_address(&self, node_id: NodeId, address: &str) {
         self.inner.raft_addresses.lock().insert(node_id, address.to_owned());

@@ -1,4 +1,4 @@
-//! Durations as people write them: `500us`, `2ms`, `10s`, `1m 30s`.
+//! Durations as users write them: `500us`, `2ms`, `10s`, `1m 30s`.
 
 use std::fmt;
 use std::time::Duration;
@@ -32,7 +32,7 @@ const WAIT_DAYS_MAX: u64 = 4_000_000;
 /// SQL counts intervals in nanoseconds, of which 64 bits hold 292 years.
 const PAST_DAYS_MAX: u64 = 100_000;
 
-/// Parses a duration of whole milliseconds.
+/// Parses a duration of an integer number of milliseconds.
 pub fn millis(text: &str) -> Result<u64, String> {
     let whole = parse(text).filter(|duration| duration.subsec_nanos().is_multiple_of(1_000_000));
     whole.map(|duration| duration.as_millis() as u64).ok_or_else(|| not_a_duration(text))

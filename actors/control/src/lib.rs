@@ -1,5 +1,5 @@
-//! The work of a node besides predictions: rollouts, alerts, jobs, contacts, automations, feedback, factors, the inference log
-//! and sources of models, each in a folder.
+//! The work of a node besides predictions: rollouts, alerts, jobs, contacts, automations, feedback, explanations, the
+//! inference log and sources of models, each in a folder.
 
 pub mod alerts;
 pub mod automations;

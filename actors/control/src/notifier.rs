@@ -1,6 +1,7 @@
-//! Tells webhooks and contacts about events of rollouts and alerts. The leader sends the notifications in the
-//! order of the log, each at least once. A new leader continues from the last notification that it knows was
-//! sent. The id of a notification is the index of its log entry, so that a receiver can notice duplicates.
+//! Notifies webhooks and contacts about events of rollouts and alerts. The leader sends the notifications in
+//! the order of the log, each at least once. A new leader continues from the last notification that it knows
+//! was sent. The id of a notification is the index of its log entry, so that a receiver can notice
+//! duplicates.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -30,7 +31,7 @@ use starling_serving::node_reports::notified::{NotifyProgress, UnsentNotificatio
 const PAGE: usize = 512;
 /// Number of notifications that are sent at once. Each receiver may take its time to answer.
 const AT_ONCE_MAX: usize = 64;
-/// Pause after an error. Also the longest time between two looks, in case a change was missed.
+/// Pause after an error. Also the longest time between two polls, in case a change was missed.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 /// A new leader waits this long for events that it is still fetching. Then newer notifications go first.
 const HISTORY_PATIENCE: Duration = Duration::from_mins(1);
@@ -41,7 +42,7 @@ const REPORTED_WITHIN: Duration = Duration::from_secs(30);
 #[derive(Default)]
 struct Pending {
     outbox: Outbox,
-    /// These enter the outbox when their rollout waits for a person.
+    /// These enter the outbox when their rollout waits for a user.
     deferred: Vec<DeferredNotice>,
 }
 
@@ -59,7 +60,7 @@ impl Pending {
 pub struct Notifier {
     consensus: Consensus,
     events: EventReader,
-    /// Knows which notifications were sent, and which nodes have heard of it.
+    /// Knows which notifications were sent, and which nodes have received that information.
     reports: Arc<NodeReports>,
     outcomes: IntCounterVec,
     /// Sends to the addresses that rollouts name themselves.
@@ -193,7 +194,7 @@ impl Notifier {
         }
     }
 
-    /// Moves the notifications about rollouts that now wait for a person to the outbox.
+    /// Moves the notifications about rollouts that now wait for a user to the outbox.
     fn take_deferred(&self, pending: &mut Pending) {
         if pending.deferred.is_empty() {
             return;

@@ -12,12 +12,12 @@ use starling_raft::peers::Peers;
 /// Time that a call gets even if its node is unhealthy, because health lags behind a node that has returned.
 const CALL_TIME_MIN: Duration = Duration::from_secs(1);
 
-/// The reason why a member gets no work. `None` also for a new member that has not been judged yet.
+/// The reason why a member gets no work. `None` also for a new member that has not been checked yet.
 pub(crate) fn problem(health: &ClusterHealth, node: NodeId) -> Option<&NodeProblem> {
     if health.healthy.contains(&node) { None } else { health.problems.get(&node) }
 }
 
-/// Says why `from` should not wait for `to`. `None` if nothing is known to be wrong.
+/// Returns the reason why `from` should not wait for `to`. `None` if nothing is known to be wrong.
 pub fn obstacle(health: &ClusterHealth, from: NodeId, to: NodeId) -> Option<String> {
     let is_cut = health.broken_links.contains(&(from, to));
     let broken_link = || is_cut.then(|| format!("the link from node {from} to node {to} is down"));

@@ -1,4 +1,4 @@
-//! Parses weights as people write them: `90%`, `2.5%`, `90`. They are kept exactly, in parts per million.
+//! Parses weights as users write them: `90%`, `2.5%`, `90`. They are kept exactly, in parts per million.
 
 use std::fmt;
 use std::str::FromStr;

@@ -25,7 +25,7 @@ pub struct Ranking {
     /// How many items a response has at most, from 1 to 1000.
     pub top: u32,
     /// The output with the score, or one element of it such as `probabilities[click]`. Higher is better. Default: the only
-    /// output with one float for each row, or else the probability of the class 1 beside the class 0.
+    /// output with one float for each row, or else the probability of the class 1 if the classes are 0 and 1.
     pub by: Option<String>,
 }
 

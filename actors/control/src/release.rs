@@ -4,17 +4,17 @@ use starling_domain::identifiers::ROLLOUT_NAME_BYTES_MAX;
 
 use crate::sources::identity::fingerprint;
 
-/// The number of characters of a long name that fit into a rollout's name beside a hash and any label.
+/// The number of characters of a long name that fit into a rollout's name together with a hash and any label.
 const SHORT_NAME_CHARACTERS: usize = 54;
 
-/// What is known about the version and its rollouts.
+/// The known state of the version and its rollouts.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Situation<'a> {
     /// A rollout of the version is under way, or has ended as part of this release.
     pub has_own_rollout: bool,
     /// The version has all traffic.
     pub is_live: bool,
-    /// An earlier rollout of the version has ended in a way that a person must overrule.
+    /// An earlier rollout of the version has ended in a way that a user must overrule.
     pub was_refused: bool,
     pub again: bool,
     /// Another rollout that has the model's route, or the name that is needed.

@@ -1,4 +1,4 @@
-//! `kind: Token`: the permissions of a caller who shows the token. The log has only the hash of the token.
+//! `kind: Token`: the permissions of a caller who presents the token. The log has only the hash of the token.
 
 mod expiry;
 
@@ -20,7 +20,7 @@ use crate::resources::{FieldError, Kind, Subject};
 /// Begins every token.
 pub const PREFIX: &str = "stl_";
 const RANDOM_CHARACTERS: usize = 30;
-/// Length of the checksum at the end, which tells a cut or mistyped token from an unknown one.
+/// Length of the checksum at the end, which distinguishes a truncated or mistyped token from an unknown one.
 const CHECK_CHARACTERS: usize = 6;
 const BASE62: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 

@@ -1,4 +1,4 @@
-//! Parses sizes in the form that people write.
+//! Parses sizes in the form that users write.
 
 const BYTE_UNITS: &[(&str, u64)] = &[
     ("KiB", 1 << 10),

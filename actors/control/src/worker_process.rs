@@ -28,13 +28,13 @@ pub enum ProcessError {
     /// The process was killed, or has crashed.
     #[error("{0}")]
     Died(String),
-    /// The process was silent for too long, and was ended.
+    /// The process printed nothing for too long, and was killed.
     #[error("it was silent for {0:?}")]
     Silent(Duration),
 }
 
-/// Runs a process until it ends. `command` is the subcommand of the binary, and `on_line` gets each line of
-/// output. The process is ended if it is silent for longer than `silent_max`, or if the future is dropped. Its error
+/// Runs a process until it ends. `command` is the subcommand of the binary, and `on_line` gets each line of output.
+/// The process is ended if it prints nothing for longer than `silent_max`, or if the future is dropped. Its error
 /// output may quote data, so it goes only to the node's log, as lines about `model`.
 pub async fn run(
     command: &str,

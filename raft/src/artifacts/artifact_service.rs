@@ -84,7 +84,7 @@ impl Artefacts for ArtifactService {
         let digest = digest(&sha256)?;
         let holders: Vec<_> = holders.into_iter().take(HOLDERS_MAX).map(NodeId::new).collect();
         if self.store.path(digest).is_some() {
-            // Only an intact file counts as held. A damaged one is fetched again.
+            // Only an intact file counts as held. A corrupt one is fetched again.
             let store = self.store.clone();
             let _ = tokio::task::spawn_blocking(move || store.check(digest)).await;
         }

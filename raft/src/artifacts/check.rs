@@ -1,4 +1,4 @@
-//! Checks the files of a node for damage and repairs them, one file after the other, at half the possible
+//! Checks the files of a node for corruption and repairs them, one file after the other, at half the possible
 //! speed.
 
 use std::time::Duration;
@@ -16,7 +16,7 @@ use super::{ArtifactError, ArtifactStore, blocking};
 use crate::peers::PeerChannel;
 use starling_domain::{ArtifactDigest, NodeId};
 
-/// Time limit for fetching a good copy of a damaged file from a peer.
+/// Time limit for fetching a good copy of a corrupt file from a peer.
 const MENDED_WITHIN: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,14 +29,14 @@ pub struct FileToCheck {
 pub struct FilesChecked {
     /// Number of files that were read.
     pub files: u32,
-    /// Damaged files, each with the fault and what was done about it.
+    /// Corrupt files, each with the fault and what was done about it.
     pub faults: Vec<(ArtifactDigest, String)>,
     /// The reason if some files could not be checked.
     pub given_up: Option<String>,
 }
 
 impl ArtifactStore {
-    /// Makes a node check those of these files that it holds.
+    /// Makes a node check the listed files that it holds.
     pub async fn check_on(&self, node: NodeId, files: &[FileToCheck], deadline: Instant) -> FilesChecked {
         let mut checked = FilesChecked::default();
         let asked = async {
@@ -72,7 +72,7 @@ impl ArtifactStore {
         FilesChecked { given_up, ..checked }
     }
 
-    /// Checks those of these files that are on this node. `None` for an intact file, else its fault.
+    /// Checks the listed files that are on this node. `None` for an intact file, else its fault.
     pub(crate) fn check_each(
         self,
         files: Vec<FileToCheck>,
@@ -111,7 +111,7 @@ impl FilesChecked {
     }
 }
 
-/// Tells a peer that it sent wrong bytes. Nobody waits for the answer.
+/// Notifies a peer that it sent corrupt data, without waiting for the response.
 pub(super) fn request_repair(mut peer: ArtefactsClient<PeerChannel>, wanted: &FetchTarget) {
     let request = request(&[FileToCheck { digest: wanted.digest, size_bytes: wanted.size_bytes }]);
     tokio::spawn(async move {

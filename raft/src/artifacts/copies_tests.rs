@@ -41,7 +41,7 @@ struct Spied {
     asked: Arc<Notify>,
     /// Delay before each Fetch.
     fetch_delay_millis: Arc<AtomicU64>,
-    /// Each answer to Fetch breaks off after this many chunks.
+    /// Each response to Fetch breaks off after this many chunks.
     breaks_after_chunks: Option<usize>,
 }
 
@@ -271,7 +271,7 @@ async fn a_file_that_rotted_here_is_found_out_and_fetched_anew_or_said_to_be_dam
     let short = Duration::from_secs(1);
     let refusal = first.store.ensure_local(digest(), SIZE_BYTES as u64, short).await.unwrap_err().to_string();
     assert!(refusal.contains("the file that was here is damaged and lies in "), "{refusal}");
-    // An artifact that is pushed again replaces the damaged file.
+    // An artifact that is pushed again replaces the corrupt file.
     first.push().await;
     first.store.check(digest()).unwrap();
 }

@@ -21,7 +21,7 @@ const NEEDED_TO_START_BYTES: u64 = 16 * MEBIBYTE;
     folder = folder.display(), free = in_words(*free_bytes), needed = in_words(*needed_bytes), kept = in_words(*kept_free_bytes)
 )]
 pub struct DiskFull {
-    /// Folder for which room was needed.
+    /// Folder for which space was needed.
     pub folder: PathBuf,
     /// Free space of its disk.
     pub free_bytes: u64,

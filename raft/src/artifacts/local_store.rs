@@ -130,7 +130,7 @@ impl LocalStore {
     }
 
     /// Moves a synced and verified partial file to its final path. After a crash it is there completely or
-    /// not at all. It replaces an existing file, which may have been damaged since.
+    /// not at all. It replaces an existing file, which may have been corrupt since.
     pub(super) fn put(&self, partial: PartialFile, digest: ArtifactDigest) -> io::Result<PathBuf> {
         let _keeping = self.registered.lock();
         self.put_now(partial, digest)
@@ -158,12 +158,12 @@ impl LocalStore {
         Ok(path)
     }
 
-    /// Path for the damaged file of an artifact, whether or not it exists.
+    /// Path for the corrupt file of an artifact, whether or not it exists.
     pub(super) fn damaged_place(&self, digest: ArtifactDigest) -> PathBuf {
         self.damaged.join(digest.to_string())
     }
 
-    /// Compares a file with its digest. If it is damaged, moves it aside and returns its new path.
+    /// Compares a file with its digest. If it is corrupt, quarantines it and returns its new path.
     pub(super) fn quarantine_if_damaged(
         &self,
         digest: ArtifactDigest,
@@ -198,7 +198,7 @@ impl LocalStore {
         }
     }
 
-    /// All artifacts on this node, damaged or not. Files with other names do not belong to the store and are
+    /// All artifacts on this node, corrupt or not. Files with other names do not belong to the store and are
     /// ignored.
     fn list(&self) -> io::Result<BTreeSet<ArtifactDigest>> {
         let mut names = names_in(&self.damaged)?;

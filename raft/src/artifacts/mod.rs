@@ -54,7 +54,7 @@ pub enum ArtifactError {
     DigestMismatch {
         /// The announced digest.
         expected: ArtifactDigest,
-        /// The digest of the bytes that came.
+        /// The digest of the bytes that were received.
         found: ArtifactDigest,
     },
     #[error("artefact is larger than {limit_bytes} bytes (config key `max_artefact_bytes`)")]
@@ -68,14 +68,14 @@ pub enum ArtifactError {
     #[error("the file of artefact {digest} on this node is damaged; it was put aside as {aside}")]
     Damaged {
         digest: ArtifactDigest,
-        /// Path to which the damaged file was moved.
+        /// Path to which the corrupt file was moved.
         aside: PathBuf,
     },
-    /// No peer that answers has the artifact.
+    /// No reachable peer has the artifact.
     #[error("artefact {digest} could not be fetched from any peer: {reason}")]
     NotFetched {
         digest: ArtifactDigest,
-        /// The fault of each peer.
+        /// The error of each peer.
         reason: String,
     },
     #[error("artefact {digest} is held by {holders} of {voters} voters, a majority is needed: {reason}")]
@@ -84,7 +84,7 @@ pub enum ArtifactError {
         /// Number of voters that hold it.
         holders: usize,
         voters: usize,
-        /// The faults of the other voters.
+        /// The errors of the other voters.
         reason: String,
     },
 }
@@ -116,7 +116,7 @@ struct Inner {
 
 type TransferEnd = Option<Result<(), ArtifactFetchError>>;
 
-/// Reason why a transfer has brought nothing.
+/// Reason why a transfer has failed.
 #[derive(Debug, Clone, thiserror::Error)]
 enum ArtifactFetchError {
     #[error(transparent)]
@@ -200,7 +200,7 @@ impl ArtifactStore {
         self.inner.shelf.unpacked_place(digest)
     }
 
-    /// Creates an empty folder on the disk of the artifacts, if the disk has room for `size_bytes`. Blocks
+    /// Creates an empty folder on the disk of the artifacts, if the disk has space for `size_bytes`. Blocks
     /// briefly.
     pub fn scratch_folder(&self, size_bytes: u64) -> io::Result<ScratchFolder> {
         let shelf = &self.inner.shelf;
@@ -291,7 +291,7 @@ impl ArtifactStore {
         }
     }
 
-    /// Returns those of the artifacts that neither this node nor a live peer holds. Takes a few seconds at most.
+    /// Returns the listed artifacts that neither this node nor a live peer holds. Takes a few seconds at most.
     pub(crate) async fn unavailable(
         &self,
         digests: impl Iterator<Item = ArtifactDigest>,
@@ -305,7 +305,7 @@ impl ArtifactStore {
         }
     }
 
-    /// Returns those of the artifacts that none of these nodes holds. Takes a few seconds at most.
+    /// Returns the listed artifacts that none of these nodes holds. Takes a few seconds at most.
     pub(crate) async fn held_by_none_of(
         &self,
         nodes: &[NodeId],
@@ -364,7 +364,7 @@ impl ArtifactStore {
                 Err(reason) => tracing::warn!(%digest, %reason, "artefact could not be fetched"),
             }
             // The transfer leaves the table before its end is announced, so that a caller that learns of a
-            // failure can begin anew.
+            // failure can start a new one.
             drop(ending);
             tell.send_replace(Some(end));
         });

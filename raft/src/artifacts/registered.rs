@@ -8,7 +8,7 @@ use starling_domain::{ArtifactDigest, Models};
 
 #[derive(Debug, Default)]
 pub(super) struct ArtifactRefs {
-    /// The models from the last look.
+    /// The models from the last update.
     models: Option<Models>,
     /// Number of versions made from each artifact.
     versions: BTreeMap<ArtifactDigest, usize>,

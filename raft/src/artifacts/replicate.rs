@@ -15,7 +15,7 @@ use super::{ArtifactError, ArtifactPeers};
 use starling_domain::{ArtifactDigest, NodeId};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// Pause between two roll calls, which show whether the voters answer.
+/// Pause between two checks of whether the voters respond.
 const ROLL_CALL_PAUSE: Duration = Duration::from_secs(1);
 const ROLL_CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -107,8 +107,8 @@ pub(super) async fn ask_until(
     }
 }
 
-/// Returns once fewer than `needed` of these voters have answered for `silence_max`, with the faults of the
-/// last roll call.
+/// Returns once fewer than `needed` of these voters have answered for `silence_max`, with the errors of the
+/// last check.
 async fn silence(
     artifact_peers: &Arc<dyn ArtifactPeers>,
     voters: &[NodeId],

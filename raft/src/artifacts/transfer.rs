@@ -31,12 +31,12 @@ const ROUND_PAUSE: Duration = Duration::from_millis(300);
 pub(super) struct FetchTarget {
     pub(super) digest: ArtifactDigest,
     pub(super) size_bytes: u64,
-    /// Nodes known to hold it, in addition to those that say so when asked.
+    /// Nodes known to hold the artifact, in addition to those that report it when queried.
     pub(super) holders: Vec<NodeId>,
 }
 
 /// Fetches the artifact, verifies it and moves it to its final path, all before `deadline`. `Err` holds the
-/// fault of each peer.
+/// error of each peer.
 pub(super) async fn fetch(
     shelf: Arc<LocalStore>,
     artifact_peers: Arc<dyn ArtifactPeers>,
@@ -94,7 +94,7 @@ struct Transfer {
     file: Arc<File>,
     /// Ranges that are still missing, as offset and length.
     missing: Mutex<VecDeque<(u64, u64)>>,
-    /// The newest fault of each peer.
+    /// The newest error of each peer.
     faults: Mutex<BTreeMap<NodeId, String>>,
     /// Peers that sent a complete file with other bytes.
     liars: BTreeSet<NodeId>,

@@ -20,7 +20,7 @@ pub struct Upload {
     hash: Sha256,
     size_bytes: u64,
     limit_bytes: u64,
-    /// Number of bytes for which room was reserved.
+    /// Number of bytes for which space was reserved.
     expected_bytes: u64,
 }
 
@@ -31,7 +31,7 @@ impl Upload {
         Ok(Self { shelf, partial, file, hash: Sha256::new(), size_bytes: 0, limit_bytes, expected_bytes: 0 })
     }
 
-    /// Reserves room for `size_bytes` before they arrive.
+    /// Reserves space for `size_bytes` before they arrive.
     ///
     /// # Errors
     /// `DiskFull`; `Io`.

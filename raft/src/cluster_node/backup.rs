@@ -19,7 +19,7 @@ use starling_domain::{ArtifactDigest, LogIndex, State};
 
 /// Name of the state's file. History segments keep their names, and model files are named by their digest.
 pub const SNAPSHOT_NAME: &str = "state.snapshot";
-/// Name of the last file, which is empty. A backup that does not end with it was cut off.
+/// Name of the last file, which is empty. A backup that does not end with it was truncated.
 pub const END_NAME: &str = "complete";
 
 /// If no part of a gap arrives for this long, no reachable node has it.
@@ -86,7 +86,7 @@ pub enum BackupError {
 
 impl BackupSource {
     /// Backs up the present state as this node knows it, without a quorum. Waits for the history, and fetches missing
-    /// model files from other nodes. Every file is checked, because a restore refuses a damaged one.
+    /// model files from other nodes. Every file is checked, because a restore refuses a corrupt one.
     pub async fn collect(&self, timeout: Duration) -> Result<Backup, BackupError> {
         let deadline = Instant::now() + timeout;
         self.wait_for_history(deadline).await?;

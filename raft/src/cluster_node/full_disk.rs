@@ -1,4 +1,4 @@
-//! Makes room on a full disk, on which a node could not open its log. Deletes artifacts to which no version
+//! Frees space on a full disk, on which a node could not open its log. Deletes artifacts to which no version
 //! refers, according to the newest snapshot and the events after it.
 
 use std::io;
@@ -12,7 +12,7 @@ use starling_domain::{Event, EventClass, LogIndex, State};
 /// Number of events that are read at once.
 const PAGE_EVENTS: usize = 1_000;
 
-/// Does nothing if there is enough room. Logs a failure; the part that needs the room then reports its own
+/// Does nothing if there is enough space. Logs a failure; the part that needs the space then reports its own
 /// error.
 pub(super) fn free_space_for_log(dir: &Path, artifacts: &ArtifactStore, snapshots: &SnapshotDir) {
     let make_room = || {
@@ -33,7 +33,7 @@ pub(super) fn free_space_for_log(dir: &Path, artifacts: &ArtifactStore, snapshot
     }
 }
 
-/// Tells the store which versions were added and removed. Entries that are only in the log are not known
+/// Informs the store which versions were added and removed. Entries that are only in the log are not known
 /// here, so an artifact that never had a version may be about to get one.
 fn follow_history(dir: &Path, artifacts: &ArtifactStore, snapshots: &SnapshotDir) -> io::Result<()> {
     let (mut state, mut next) = match snapshots.load_newest()? {

@@ -18,7 +18,7 @@ use starling_domain::{EventClass, NodeId};
 
 /// A node that is not ready yet loads its models for up to this long before the history competes with that.
 const HEAD_START: Duration = Duration::from_secs(3);
-/// Shortest and longest pause after a round that has brought nothing.
+/// Shortest and longest pause after a round that has fetched nothing.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// Time between requests for lost events. A member may have received them just before their last holder left.

@@ -66,7 +66,7 @@ impl LastCopies {
         }
     }
 
-    /// If no other node answers, nobody can take a copy, and the result is empty.
+    /// If no other node responds, none can take a copy, and the result is empty.
     async fn only_on(&self, member: NodeId) -> LastCopy {
         let mut staying = reachable_peers(&self.consensus);
         staying.push(self.consensus.node_id());

@@ -1,4 +1,4 @@
-//! The server that peers dial. All services of the peer port are behind one gate.
+//! The server that peers dial. All services of the peer port are behind one check of the caller's identity.
 
 use std::net::TcpListener;
 use std::time::Duration;
@@ -31,7 +31,7 @@ pub(super) struct PeerServer {
 }
 
 impl PeerServer {
-    /// Begins to listen. `door` sorts the connections. The node must end if the server ends by itself.
+    /// Begins to listen. `door` dispatches the connections. The node must end if the server ends by itself.
     pub(super) fn start(
         listener: TcpListener,
         services: Routes,

@@ -1,6 +1,6 @@
 //! Creates a new cluster of one node from a backup. The members in the backup's state are gone, so they are
-//! removed and this node joins in their place. This is done by entries that no quorum has voted for, but that
-//! are in the history like all others.
+//! removed and this node replaces them. This is done by entries that no quorum has voted for, but that are in
+//! the history like all others.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -29,11 +29,11 @@ use crate::log::snapshots::{Snapshot, SnapshotDir};
 use crate::membership::identity::{IDENTITY_FILE, IdentityStore};
 use crate::membership::{LoggedRows, removal};
 
-/// File in the data directory with the index of the last entry that webhooks were told about.
+/// File in the data directory with the index of the last entry that webhooks were notified about.
 pub const NOTIFIED_FILE: &str = "webhooks-told";
 /// Folder in the data directory that exists while a restore is unfinished.
 const UNFINISHED: &str = "restoring";
-/// Folders that are created anew after an interrupted restore. Model files are checked and may stay.
+/// Folders that are recreated after an interrupted restore. Model files are checked and may stay.
 const MADE_ANEW: [&str; 3] = ["log", "history", "snapshots"];
 const CHUNK_BYTES: usize = 1 << 20;
 
@@ -97,7 +97,7 @@ pub(super) async fn restore(
     let log = log_store::open(&dir.join("log"), log).map_err(|error| refused(error.to_string()))?;
     log.store.set_marker(cluster_id).await.map_err(unusable)?;
     log.store.close().await.map_err(unusable)?;
-    // The old cluster has already told webhooks about its events.
+    // The old cluster has already notified webhooks about its events.
     let told = |mut file: &File| write!(file, "{}", founded.log_index.get());
     atomic_file::replace(&dir.join(NOTIFIED_FILE), told).map_err(unusable)?;
     identity.enter(cluster_id, founded.node_id)?;

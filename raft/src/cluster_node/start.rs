@@ -233,7 +233,7 @@ async fn wait_for_own_feature_level(consensus: &Consensus, level: FeatureLevel) 
     }
 }
 
-/// The place of this node in its cluster, and the way it got there.
+/// This node's membership in its cluster, and how it became a member.
 struct Membership {
     cluster_id: ClusterId,
     node_id: NodeId,
@@ -361,8 +361,8 @@ async fn found(
     Ok(())
 }
 
-/// Tells the cluster the current addresses of a returning member, until a member has accepted them. Does so again
-/// whenever the node is cut off, because a node that was removed meanwhile gets no log that would tell it.
+/// Announces the current addresses of a returning member, until a member has accepted them. Does so again
+/// whenever the node is partitioned, because a node that was removed meanwhile gets no log that would inform it.
 fn announce(
     config: &ClusterNodeConfig,
     identity: &IdentityStore,
@@ -383,7 +383,7 @@ fn announce(
     let live = peers.live();
     let tls = config.tls.clone();
     // Addresses may be given to other machines, so a node at an address from the log may belong to another
-    // cluster. This node is lost only if it was told to join at that address and hears no other node.
+    // cluster. This node is lost only if it was configured to join at that address and reaches no other node.
     let told = seeds.clone();
     let heard = peers.live();
     let is_lost =

@@ -1,4 +1,4 @@
-//! The log time between two log entries. It is read for every request for which a rollout draws a version,
+//! The log time between two log entries. It is read for every request for which a rollout assigns a version,
 //! and therefore without a lock.
 
 use std::sync::atomic::{AtomicI64, Ordering};

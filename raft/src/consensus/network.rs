@@ -50,7 +50,7 @@ const BACKOFF: [Duration; 4] = [
 #[derive(Clone)]
 pub struct RaftNetwork {
     pub(crate) peers: Peers,
-    /// Records the answers.
+    /// Records the responses.
     pub(crate) acknowledged: Acknowledgements,
     pub(crate) lost_quorum: LostQuorum,
     /// Limit for an append without entries. openraft's own is one heartbeat interval, which distant nodes exceed.

@@ -1,5 +1,5 @@
-//! Brings a command to the leader and its answer back, directly or through another node, across elections and
-//! under one request id.
+//! Sends a command to the leader and returns its result, directly or through another node. Retries across
+//! elections under one request id.
 
 use std::error::Error;
 use std::time::{Duration, Instant};
@@ -47,7 +47,7 @@ pub enum TryResult {
     Unknown(String),
 }
 
-/// Repeats attempts until there is an answer, no hope of one, or no time left.
+/// Retries until there is a result, no attempt can succeed, or the time is up.
 pub(crate) async fn propose(
     core: &Core,
     proposal: &Proposal,

@@ -11,7 +11,7 @@ const ENTRIES_PER_APPEND_MAX: u64 = 512;
 const ENTRIES_PER_LOG_WRITE_MAX: u64 = 4_096;
 /// Purging is cheaper in runs than entry by entry.
 const ENTRIES_PER_PURGE_MIN: u64 = 64;
-/// The leader waits at most this long for the answer to a heartbeat, unless heartbeats are even rarer.
+/// The leader waits at most this long for the response to a heartbeat, unless heartbeats are even rarer.
 const HEARTBEAT_TIMEOUT_MAX: Duration = Duration::from_secs(1);
 /// openraft only passes this on. `network.rs` limits the time without progress instead.
 const INSTALL_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -32,12 +32,12 @@ pub struct RaftTiming {
 }
 
 impl RaftTiming {
-    /// A leader that has not heard from a quorum for this long accepts nothing.
+    /// A leader that has had no contact with a quorum for this long accepts nothing.
     pub fn lease(&self) -> Duration {
         self.election_timeout_max
     }
 
-    /// An answer to a heartbeat counts if it comes before the follower could start an election.
+    /// A response to a heartbeat counts if it comes before the follower could start an election.
     pub(crate) fn heartbeat_timeout(&self) -> Duration {
         let before_election = self.election_timeout_min.saturating_sub(Duration::from_millis(1));
         before_election.min(HEARTBEAT_TIMEOUT_MAX).max(self.heartbeat_interval)
@@ -62,7 +62,8 @@ pub fn openraft_config(timing: &RaftTiming) -> Result<Arc<Config>, openraft::Con
         election_timeout_max,
         // A node that returns must not unseat a leader that works well.
         enable_pre_vote: Some(true),
-        // Without this, a leader cut off from a quorum keeps a bridge node from electing (openraft #2080).
+        // Without this, a leader partitioned from a quorum keeps a bridge node from electing (openraft
+        // #2080).
         quorum_loss_probe_interval: Some(2 * (lease + election_timeout_max)),
         install_snapshot_timeout: millis(INSTALL_SNAPSHOT_TIMEOUT),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(timing.snapshot_every_entries),

@@ -30,8 +30,8 @@ impl LeaderContact {
     }
 }
 
-/// Whether this node has led without a quorum for a whole lease. Its followers are told, because its heartbeats
-/// would otherwise make them believe in a quorum. Cheap to clone.
+/// Whether this node has led without a quorum for a whole lease. Its followers are notified, because its
+/// heartbeats would otherwise make them believe in a quorum. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct LostQuorum(Arc<AtomicBool>);
 
@@ -41,7 +41,8 @@ impl LostQuorum {
     }
 }
 
-/// Follows openraft's metrics until it stops. News of a quorum that is older than `lease` does not count.
+/// Follows openraft's metrics until it stops. Contact with a quorum that is older than `lease` does not
+/// count.
 pub(crate) fn follow(
     raft: &Raft<TypeConfig, StateMachine>,
     contact: LeaderContact,
@@ -54,7 +55,8 @@ pub(crate) fn follow(
     let read = move |metrics: &RaftMetrics<TypeConfig>| status_of(metrics, &contact, &applied, lease);
     let (publish, status) = watch::channel(read(&metrics.borrow_watched()));
     watchdog.spawn("what follows the state of Raft", async move {
-        // A quorum is lost by silence, which changes no metric. So the metrics are also read at intervals.
+        // A quorum is lost when responses stop, which changes no metric. So the metrics are also read at
+        // intervals.
         let mut clock = tokio::time::interval(lease / 4);
         let mut without_quorum_since: Option<Instant> = None;
         loop {

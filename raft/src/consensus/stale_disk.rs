@@ -1,9 +1,10 @@
-//! Handles nodes whose disk is an older copy of itself, because a machine was restored from a snapshot or a
-//! volume from a backup. Such a node has forgotten entries that it acknowledged and votes that it gave.
+//! Handles nodes with a stale disk: one that has gone back to an older state, because a machine was restored
+//! from a snapshot or a volume from a backup. Such a node has forgotten entries that it acknowledged and
+//! votes that it gave.
 //!
-//! The leader notices this by what the node acknowledged before ([`Acknowledgements`]). It tells the node,
+//! The leader notices this by what the node acknowledged before ([`Acknowledgements`]). It notifies the node,
 //! which then keeps out of elections ([`StaleDiskState`]). `membership` takes its vote away. Only then may its log
-//! begin anew.
+//! be replicated again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -69,7 +70,7 @@ impl Acknowledgements {
         self.0.lock().iter().filter(|(_, known)| known.is_lost).map(|(node, _)| *node).collect()
     }
 
-    /// Forgets what `node` has lost. It no longer votes, and may begin anew.
+    /// Forgets what `node` has lost. It no longer votes, and its log may be replicated again.
     pub(crate) fn reset(&self, node: NodeId) {
         self.0.lock().remove(&node);
     }
@@ -116,8 +117,8 @@ impl StaleDiskState {
         may_stand
     }
 
-    /// Whether this node may vote for a candidate whose log ends with `last`. An older copy votes only for
-    /// candidates that have all entries it had acknowledged.
+    /// Whether this node may vote for a candidate whose log ends with `last`. A node with a stale disk votes
+    /// only for candidates that have all entries it had acknowledged.
     pub(super) fn may_vote_for(&self, last: Option<LogId>) -> bool {
         match *self.0.borrow() {
             CopyState::Whole => true,

@@ -1,5 +1,5 @@
 //! Applies committed entries: decides on a command, changes the state, appends the events to the history,
-//! publishes the state and answers. Writing snapshots never stops it.
+//! publishes the state and responds to the proposer. Writing snapshots never blocks it.
 
 use std::collections::BTreeMap;
 use std::io;

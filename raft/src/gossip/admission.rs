@@ -1,8 +1,8 @@
 //! Decides which identities in a peer's digest chitchat gets to see. Pure.
 //!
-//! chitchat has one identity for each start of a node, lists all of them in its digest, and panics when that nears
-//! 64 KiB. It learns identities only from digests, and a new node would pass the dead ones on. So an unknown identity
-//! is admitted only if it shows life, and only while this node's digest has room for it.
+//! chitchat has one identity for each start of a node, lists all of them in its digest, and panics when that nears 64
+//! KiB. It learns identities only from digests, and a new node would pass the dead ones on. So an unknown identity is
+//! admitted only if it proves to be alive, and only while this node's digest has space for it.
 //!
 //! The type of digests is private, so this reads the bytes of chitchat 0.11: a header, the number of entries, the
 //! entries, and the rest of the message.
@@ -16,7 +16,8 @@ use chitchat::{ChitchatId, Deserializable};
 /// Leaves 9 kB of a packet for keys and values.
 const DIGEST_BYTES_MAX: usize = 56_000;
 const CANDIDATES_MAX: usize = 4_096;
-/// An identity that has left this node's digest keeps its room for this long. A heartbeat may still bring it back.
+/// An identity that has left this node's digest keeps its space for this long. A heartbeat may still bring it
+/// back.
 const REMEMBERED_FOR: Duration = Duration::from_secs(30);
 /// The magic number, the version and the type of the message.
 const HEADER_BYTES: usize = 4;
@@ -36,16 +37,16 @@ pub(super) struct Admission {
 struct Known {
     heartbeat: u64,
     bytes: usize,
-    /// When it was last in this node's digest, or its heartbeat rose.
+    /// When the identity was last in this node's digest, or its heartbeat last rose.
     at: Instant,
 }
 
 #[derive(Debug)]
 struct Candidate {
     heartbeat: u64,
-    /// Whether it has shown life, and waits only for room.
+    /// Whether the identity is known to be alive, and only waits for space in the digest.
     is_left_out: bool,
-    /// When a peer last listed it.
+    /// When a peer last listed the identity.
     at: Instant,
 }
 
@@ -92,7 +93,7 @@ impl Admission {
         Some(filtered)
     }
 
-    /// Number of running nodes for which the digest has no room.
+    /// Number of running nodes for which the digest has no space.
     pub(super) fn left_out(&self) -> usize {
         self.candidates.values().filter(|candidate| candidate.is_left_out).count()
     }
@@ -213,7 +214,7 @@ pub(super) mod tests {
         for (first, heartbeat) in (1..8).flat_map(|thousand| [(thousand * 1_000, 1), (thousand * 1_000, 2)]) {
             let packet = syn("c", (first..first + 1_000).map(|node| (id(node, 1), heartbeat)));
             admitted.extend(listed(&admission.filter(address(2), &packet, now).unwrap()));
-            // The admitted ones keep their room, although this digest lacks them.
+            // The admitted ones keep their space, although this digest lacks them.
             admission.sent(&own, now);
         }
         assert!((55_000..DIGEST_BYTES_MAX).contains(&syn("c", admitted).len()));

@@ -1,5 +1,5 @@
-//! Derives [`LivePeers`] from what chitchat heard: which incarnation of a node counts, and which nodes claim
-//! the id of another. Pure.
+//! Derives [`LivePeers`] from chitchat's state: which incarnation of a node counts, and which nodes claim the
+//! id of another. Pure.
 
 use std::collections::BTreeMap;
 

@@ -24,7 +24,7 @@ use self::transport::PeerTransport;
 use crate::peers::tls::PeerTls;
 use starling_domain::{Addresses, ClusterId, FeatureLevel, NodeId, NodeUuid};
 
-/// A digest has room for three starts of each of this many nodes.
+/// A digest has space for three starts of each of this many nodes.
 pub const RUNNING_NODES_DESIGNED_FOR: usize = 256;
 /// From this level on, all nodes accept compressed packets.
 pub(crate) const COMPRESSED_SINCE: FeatureLevel = FeatureLevel::new(18);
@@ -129,7 +129,7 @@ impl Gossip {
         self.live.clone()
     }
 
-    /// Number of running nodes that this node does not hear, because its digest is full.
+    /// Number of running nodes that this node does not track, because its digest is full.
     pub fn left_out(&self) -> usize {
         self.left_out.load(Ordering::Relaxed)
     }
@@ -149,7 +149,7 @@ impl Gossip {
         ended.unwrap_or_else(|| GossipEnd::Failed("gossip has panicked".to_owned()))
     }
 
-    /// Stops gossip. Other nodes notice the silence.
+    /// Stops gossip. Other nodes notice the missing heartbeats.
     pub async fn stop(mut self) {
         self.task.abort();
         let _ = (&mut self.task).await;
@@ -163,7 +163,7 @@ impl Drop for Gossip {
 }
 
 /// Gossips until it cannot continue, and returns the reason. If the address of this node changes, gossip
-/// begins anew as after a restart, because other nodes identify it by its address.
+/// starts again as after a restart, because other nodes identify it by its address.
 async fn run(
     config: &GossipConfig,
     transport: &PeerTransport,

@@ -35,7 +35,7 @@ impl HostNetwork for System {
 }
 
 /// Waits until `name` resolves to an address other than `current`, and returns the address from which to
-/// gossip. Logs what it waits for. An IP address in place of a name is used as it is and never changes.
+/// gossip. Logs what it waits for. An IP address instead of a name is used as it is and never changes.
 pub(super) async fn next(
     surroundings: &dyn HostNetwork,
     name: &str,

@@ -20,7 +20,7 @@ use super::{GossipConfig, GossipEnd, LivePeer, LivePeers, Vitals};
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for which dead nodes are remembered. They remain in the packets for half of it. `seek` finds members after that.
 const DEAD_NODE_GRACE: Duration = Duration::from_mins(2);
-/// Pauses before the names of silent nodes are looked up again.
+/// Pauses before the names of unresponsive nodes are looked up again.
 const SEEK_PAUSE_MIN: Duration = Duration::from_secs(1);
 const SEEK_PAUSE_MAX: Duration = Duration::from_secs(30);
 
@@ -32,7 +32,7 @@ pub(super) struct SessionIdentity {
     pub(super) generation: u64,
 }
 
-/// Dropping the session ends it. Other nodes notice the silence.
+/// Dropping the session ends it. Other nodes notice the missing heartbeats.
 pub(super) struct GossipSession {
     handle: Arc<ChitchatHandle>,
     duplicate_node: watch::Receiver<Option<String>>,
@@ -141,8 +141,8 @@ fn is_given(seed: &str) -> bool {
     seed.parse::<SocketAddr>().is_ok()
 }
 
-/// Contacts known nodes that are silent: members at their current address in the log, and names at their
-/// current address in DNS. Both may have changed since this node started.
+/// Contacts known nodes that are unresponsive: members at their current address in the log, and names at
+/// their current address in DNS. Both may have changed since this node started.
 async fn seek(
     config: GossipConfig,
     own_address: SocketAddr,
@@ -191,7 +191,7 @@ async fn publish_vitals(chitchat: Arc<Mutex<Chitchat>>, mut vitals: watch::Recei
     }
 }
 
-/// Publishes the live members whenever chitchat has heard something new.
+/// Publishes the live members whenever chitchat has received an update.
 async fn follow(
     own: Incarnation,
     mut heard: watch::Receiver<BTreeMap<ChitchatId, chitchat::NodeState>>,

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 /// Clocks that differ by no more than this agree.
 const TOLERANCE: Duration = Duration::from_mins(1);
-/// A reading says nothing about its clock after this time.
+/// A clock reading expires after this time.
 const READING_LASTS: Duration = Duration::from_secs(30);
 
 /// A reading of a wall clock, in microseconds since 1970, and when this node learned of it.
@@ -19,7 +19,7 @@ pub(crate) struct ClockReading {
 }
 
 impl ClockReading {
-    /// `None` for 0, which is what a node sends that has no time to tell.
+    /// `None` for 0, which a node sends if it has no time to report.
     pub(super) fn new(unix_us: u64) -> Option<Self> {
         (unix_us > 0).then(|| Self { unix_us, at: Instant::now() })
     }

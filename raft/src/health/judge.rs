@@ -8,7 +8,7 @@ use starling_domain::NodeId;
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct HealthReport {
     pub(super) disk: Option<NodeProblem>,
-    /// Nodes to which it has failed to connect for several seconds.
+    /// Nodes to which the member has failed to connect for several seconds.
     pub(super) cannot_connect_to: BTreeSet<NodeId>,
     pub(super) applied_index: u64,
     pub(super) is_stopping: bool,
@@ -27,10 +27,10 @@ pub(super) enum Replication {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct MemberObservation {
     pub(super) is_gossiping: bool,
-    /// Whether it has just answered a health check.
+    /// Whether the member has just responded to a health check.
     pub(super) answers: bool,
     pub(super) replication: Replication,
-    /// Its last report. Nodes of older releases send none.
+    /// The member's last report. Nodes of older releases send none.
     pub(super) report: HealthReport,
 }
 
@@ -45,7 +45,7 @@ pub(super) struct HealthVerdict {
     pub(super) may_stop: BTreeSet<NodeId>,
 }
 
-/// Judges all members on the leader. Leaves `may_stop` empty.
+/// Evaluates all members on the leader. Leaves `may_stop` empty.
 pub(super) fn judge(
     leader: NodeId,
     voters: &[NodeId],
@@ -139,7 +139,7 @@ mod tests {
         ids.iter().copied().map(NodeId::new).collect()
     }
 
-    /// Judges `size` voters after `fault` has changed what the leader sees of each.
+    /// Evaluates `size` voters after `fault` has changed what the leader sees of each.
     fn verdict(size: u64, fault: impl Fn(u64, &mut MemberObservation)) -> HealthVerdict {
         let observed = |id| {
             let replication = Replication::Current;

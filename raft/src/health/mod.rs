@@ -5,8 +5,8 @@
 //! every node: disk, links ──report──▶ leader: observations ─▶ judge (pure) ──verdict──▶ every node
 //! ```
 //!
-//! The leader sends its verdict and gets each report in one call, so both still work if nobody can connect to
-//! the leader. Health decides where work goes and who votes, and is never relied on for safety.
+//! The leader sends its verdict and gets each report in one call, so both still work if no node can connect
+//! to the leader. Health decides where work goes and which nodes vote, and is never relied on for safety.
 
 pub(crate) mod clock;
 mod disk;
@@ -25,15 +25,15 @@ use starling_domain::NodeId;
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ClusterHealth {
     /// The members that can be given work. Those with a problem are left out, except when most disks are slow:
-    /// then nobody else could do the work.
+    /// then no other node could do the work.
     pub healthy: BTreeSet<NodeId>,
     pub problems: BTreeMap<NodeId, NodeProblem>,
     /// Members that are shutting down gracefully and still serve requests.
     pub stopping: BTreeSet<NodeId>,
     /// Pairs of healthy members of which the first cannot connect to the second.
     pub broken_links: BTreeSet<(NodeId, NodeId)>,
-    /// Whether a leader with a quorum has said so in the last seconds. Otherwise this node knows only its own
-    /// disk and what gossip says.
+    /// Whether a leader with a quorum has confirmed this in the last seconds. Otherwise this node knows only
+    /// its own disk and the gossip state.
     pub is_confirmed: bool,
 }
 
@@ -52,15 +52,15 @@ impl ClusterHealth {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeProblem {
-    /// Neither gossip nor the leader hears from it.
+    /// Neither gossip nor the leader has contact with the node.
     Down,
-    /// Other nodes hear from it, but the leader's calls do not arrive.
+    /// Other nodes have contact with the node, but the leader's calls do not reach it.
     NotReachedBy(NodeId),
-    /// The leader's calls arrive, but its own calls to the leader do not.
+    /// The leader's calls arrive, but the node's own calls to the leader do not.
     CannotConnectTo(NodeId),
-    /// It leads, but most voters cannot connect to it.
+    /// The node leads, but most voters cannot connect to it.
     UnreachableLeader,
-    /// It has not stored or applied entries that were committed seconds ago.
+    /// The node has not stored or applied entries that were committed seconds ago.
     Behind,
     DiskHangs,
     DiskSlow,

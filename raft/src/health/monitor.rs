@@ -30,14 +30,14 @@ use crate::peers::Peers;
 use starling_domain::NodeId;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// A member that is catching up is judged this often, because a starting node waits to be called healthy.
+/// A member that is catching up is evaluated this often, because a starting node waits to be called healthy.
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(100);
-/// Answers that arrive within this time after a verdict are judged together.
+/// Answers that arrive within this time after a verdict are evaluated together.
 const JUDGE_PAUSE: Duration = Duration::from_millis(20);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Shortest time for which a member may be silent, behind or unable to connect. It is also the time for which a
-/// verdict holds, so it must outlast an election.
+/// Shortest time for which a member may be unresponsive, behind or unable to connect. It is also the time for
+/// which a verdict holds, so it must outlast an election.
 const TOLERANCE_MIN: Duration = Duration::from_secs(5);
 
 pub(crate) struct HealthMonitor {
@@ -88,15 +88,15 @@ impl HealthMonitor {
         CheckHealthResponse { unix_us: own_clock(), ..wire::report_to_wire(&self.report()) }
     }
 
-    /// Lets these stopping members go.
+    /// Allows these stopping members to shut down.
     pub(crate) fn allow_to_stop(&self, nodes: BTreeSet<NodeId>) {
         if self.may_stop.send_replace(nodes) != *self.may_stop.borrow() {
             self.changed.notify_one();
         }
     }
 
-    /// Tells the cluster that this node is stopping. Returns when the leader lets it go, or when there is no
-    /// leader that could.
+    /// Notifies the cluster that this node is stopping. Returns when the leader allows it to stop, or when
+    /// there is no leader that could.
     pub(crate) async fn hand_over(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
         self.changed.notify_one();
@@ -148,8 +148,8 @@ impl HealthMonitor {
         loop {
             let health = self.publish();
             let raft = self.consensus.status();
-            // Failed calls say nothing about a link while one of its ends is cut off or down. They outlast an
-            // election, so that a new leader knows the broken links at once.
+            // Failed calls say nothing about a link while one of its ends is partitioned or down. They
+            // outlast an election, so that a new leader knows the broken links at once.
             let is_running = |node: NodeId| {
                 health.healthy.contains(&node)
                     || raft.leader == Some(node)
@@ -264,7 +264,7 @@ impl HealthMonitor {
         }
     }
 
-    /// A leader without a quorum judges nobody, because it may be the one that is cut off.
+    /// A leader without a quorum gives no verdict, because it may be the one that is partitioned.
     fn judge_members(&self, observations: &mut Observations) -> Option<HealthVerdict> {
         let leader = self.consensus.node_id();
         let raft = self.consensus.status();
@@ -283,7 +283,7 @@ impl HealthMonitor {
         })
     }
 
-    /// Returns the member's report and its clock. An older release may tell neither.
+    /// Returns the member's report and its clock. An older release may report neither.
     #[allow(clippy::result_large_err)]
     async fn call(
         &self,

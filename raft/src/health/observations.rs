@@ -15,7 +15,7 @@ const ANSWERS_WITHIN: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(super) struct Observations {
-    /// Time for which a member may be silent or behind.
+    /// Time for which a member may be unresponsive or behind.
     tolerance: Duration,
     members: BTreeMap<NodeId, Watched>,
     /// The commit index over time. The first one is what every member should have by now.
@@ -34,7 +34,7 @@ impl Observations {
         Self { tolerance, members: BTreeMap::new(), commits: VecDeque::new() }
     }
 
-    /// Notes the answer to a health check. A node of an older release answers without a report.
+    /// Notes the response to a health check. A node of an older release answers without a report.
     pub(super) fn answered(&mut self, node: NodeId, report: Option<HealthReport>) {
         let now = Instant::now();
         let since = self.members.get(&node).map_or(now, |watched| watched.since);

@@ -1,9 +1,9 @@
 //! Keeps every event with its index in immutable, checksummed segment files, for audits, time travel and
-//! watches. Raft may purge its log; the history keeps the events for as long as [`HistoryOptions`] says.
+//! watches. Raft may purge its log; the history keeps the events for as long as [`HistoryOptions`] specifies.
 //!
 //! Audit and telemetry events have separate segments, so that a busy source of samples never pushes out the
 //! record of who changed what. Each class has any number of sealed segments and at most one open segment, to
-//! which events are appended. A crash may tear the tail of the open segment. The events cut off there are
+//! which events are appended. A crash may tear the tail of the open segment. The events lost there are
 //! applied, and so appended, again from the Raft log. Therefore [`History::seal`] or [`History::sync`] must
 //! have returned before a snapshot lets Raft purge the log.
 //!
@@ -173,10 +173,9 @@ pub struct History {
 }
 
 impl History {
-    /// Opens the folder, or creates it. Cuts a torn tail off open segments.
+    /// Opens the folder, or creates it. Truncates the torn tail of open segments.
     ///
-    /// # Errors
-    /// The error names the path of a damaged sealed segment, or of a file in a newer format.
+    /// # Errors The error names the path of a corrupt sealed segment, or of a file in a newer format.
     pub fn open(dir: impl Into<PathBuf>, options: HistoryOptions) -> io::Result<Self> {
         let dir = dir.into();
         fs::create_dir_all(&dir).map_err(|error| segment::with_path(error, &dir))?;
@@ -332,7 +331,7 @@ impl History {
         self.lanes.get(&name.class)?.beginning_by(name.first_index)
     }
 
-    /// Number of audit events in the sealed segments that lie wholly within these indexes. Reads no file.
+    /// Number of audit events in the sealed segments that are entirely within these indexes. Reads no file.
     pub fn audit_events_within(&self, indexes: &Range<u64>) -> u64 {
         let lane = self.lanes.get(&EventClass::Audit);
         let is_within = |sealed: &&SealedSegment| {

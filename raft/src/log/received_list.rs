@@ -1,5 +1,5 @@
-//! Keeps the list of segments from the last snapshot that came with one. A sender of an older release cannot be
-//! asked for its segments, so this list stands in for its answer.
+//! Keeps the list of segments from the last snapshot that came with one. A sender of an older release cannot
+//! list its segments on request, so this list is used instead.
 
 use std::io;
 use std::path::Path;

@@ -90,8 +90,8 @@ impl From<SegmentV1> for SegmentInfo {
     }
 }
 
-/// Writes a snapshot beside `path`, syncs it, and renames it to `path`. So `path` holds a complete snapshot
-/// or none. Returns its size in bytes.
+/// Writes a snapshot to a temporary file next to `path`, syncs it, and renames it to `path`. So `path` holds
+/// a complete snapshot or none. Returns its size in bytes.
 pub fn write_snapshot(
     path: &Path,
     meta_bytes: &[u8],
@@ -153,8 +153,7 @@ impl<W: Write> Write for Hashed<W> {
 
 /// Reads and verifies a whole snapshot. Needs memory for twice the state.
 ///
-/// # Errors
-/// `Damaged` if anything was changed, cut off or added since the file was written.
+/// # Errors `Damaged` if anything was changed, truncated or added since the file was written.
 pub fn read_snapshot(path: &Path) -> Result<SnapshotContents, SnapshotError> {
     let damaged = |reason: &str| SnapshotError::Damaged { path: path.to_owned(), reason: reason.to_owned() };
     let content = |source| SnapshotError::Content { path: path.to_owned(), source };

@@ -20,7 +20,7 @@ use crate::consensus::wire::{SnapshotMeta, Vote, WireError};
 use crate::file_transfer::{self, TransferError};
 
 const CHUNK_BYTES: usize = 1 << 20;
-/// A sender that is silent for this long counts as gone.
+/// A sender that sends nothing for this long counts as gone.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]

@@ -81,7 +81,7 @@ impl SnapshotDir {
         })
     }
 
-    /// Reads the newest readable snapshot, if there is one. Skips a damaged snapshot: the log may still reach
+    /// Reads the newest readable snapshot, if there is one. Skips a corrupt snapshot: the log may still reach
     /// back to the one before it, and Raft refuses to start if it does not. Blocks.
     pub fn load_newest(&self) -> io::Result<Option<Snapshot>> {
         for path in self.complete_files()?.into_iter().rev() {

@@ -1,6 +1,6 @@
-//! Counts for how long each member has been silent, as heard by this node. The counts are kept on disk,
-//! because no node leads or runs for days on end. Time in which this node could not hear the members does not
-//! count.
+//! Counts for how long each member has been unresponsive, as seen from this node. The counts are kept on
+//! disk, because no node leads or runs for days on end. Time in which this node could not reach the members
+//! does not count.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -19,10 +19,10 @@ const FILE: &str = "absent-members.json";
 /// Counts since the last write may be lost when this node is killed.
 const WRITE_INTERVAL: Duration = Duration::from_secs(10 * 60);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Most time that one look may add. A node that was suspended has heard nobody in the meantime.
+/// Most time that one check may add. A node that was suspended could not observe the others in the meantime.
 const STEP_MAX: Duration = Duration::from_secs(60);
 
-/// Whole seconds of silence by node. Members that are heard are not in it.
+/// Seconds for which each node has been unresponsive. Reachable members are left out.
 type Seconds = BTreeMap<NodeId, u64>;
 
 #[derive(Debug)]
@@ -46,12 +46,12 @@ impl Absences {
         Self { file, away, written, written_at: now, looked_at: now }
     }
 
-    /// Skips the time until now: without a quorum, this node may be the one that is cut off.
+    /// Skips the time until now: without a quorum, this node may be the one that is partitioned.
     pub(super) fn skip(&mut self, now: Instant) {
         self.looked_at = now;
     }
 
-    /// Notes which members are heard now.
+    /// Notes which members are reachable now.
     pub(super) fn update(
         &mut self,
         now: Instant,
@@ -66,7 +66,7 @@ impl Absences {
         self.away.clone()
     }
 
-    /// Members that have been silent for at least `limit`.
+    /// Members that have been unresponsive for at least `limit`.
     pub(super) fn absent_for(&self, limit: Duration) -> BTreeSet<NodeId> {
         self.away.iter().filter(|(_, away)| **away >= limit).map(|(node, _)| *node).collect()
     }

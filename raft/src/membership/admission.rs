@@ -106,13 +106,14 @@ fn response(state: &State, node_id: NodeId) -> JoinResponse {
 const IS_REMOVED: &str = "starling-removed";
 const REMOVED: &str = "was removed from this cluster";
 
-/// Whether the node is refused because it was removed. Earlier releases send no metadata, and say so only in words.
+/// Whether the node is refused because it was removed. Earlier releases send no metadata, and report it only in the
+/// message text.
 pub(super) fn is_removal(refusal: &Status) -> bool {
     refusal.metadata().get(IS_REMOVED).map_or_else(|| refusal.message().contains(REMOVED), |flag| flag == "1")
 }
 
-/// Translates a request to join into a command. `None` if the log already says all of it; `Err` if the
-/// request is refused for good.
+/// Translates a request to join into a command. `None` if the log already has all its information; `Err` if
+/// the request is refused for good.
 pub fn judge(state: &State, request: &JoinRequest) -> Result<Option<MemberCommand>, String> {
     let node_uuid: NodeUuid = request.node_uuid.parse().map_err(|error| format!("node_uuid: {error}"))?;
     let addresses = addresses(request)?;

@@ -2,7 +2,7 @@
 //! renamed.
 //!
 //! The file names a cluster only after the log store's own marker for the cluster is synced. So the two
-//! together tell an interrupted first start from a lost disk:
+//! together distinguish an interrupted first start from a lost disk:
 //!
 //! | file names a cluster | store has the marker | what it is                           |
 //! |----------------------|----------------------|--------------------------------------|

@@ -1,4 +1,4 @@
-//! Asks a cluster to admit a node, and tells it the new addresses of a returned member.
+//! Asks a cluster to admit a node, and announces the new addresses of a returned member.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -33,7 +33,7 @@ pub struct Introduction {
     pub starling_version: String,
 }
 
-/// The answer to a node that was admitted.
+/// The response to a node that was admitted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Admitted {
     pub cluster_id: ClusterId,
@@ -108,10 +108,10 @@ pub async fn request_join(
     })
 }
 
-/// Tells the cluster the new addresses of a returned member. Asks one address after the other, and repeats
-/// this with a growing pause, until a member accepts or refuses. `addresses` is called for each round, since
-/// members may be found in the meantime. The start of a node does not depend on this: all members may return
-/// at once, and the log can be written only after an election.
+/// Announces the new addresses of a returned member. Asks one address after the other, and repeats this with
+/// a growing pause, until a member accepts or refuses. `addresses` is called for each round, since members
+/// may be found in the meantime. The start of a node does not depend on this: all members may return at once,
+/// and the log can be written only after an election.
 ///
 /// # Errors
 /// A refusal, which must end the process: this node was removed, or its id belongs to another node. A refusal
@@ -144,8 +144,8 @@ pub async fn announce(
     }
 }
 
-/// Whether a node without a vote is about to get the vote of a voter that nobody hears, and the loss of one
-/// more voter would end the quorum. Until then it must not count as the replacement of another machine.
+/// Whether a node without a vote is about to get the vote of an unreachable voter, and the loss of one more
+/// voter would end the quorum. Until then it must not count as the replacement of another machine.
 pub fn is_awaited_as_voter(own: NodeId, raft: &RaftStatus, live: &LivePeers) -> bool {
     let is_heard =
         |voter: &NodeId| live.contains_key(voter) || (raft.has_quorum && raft.leader == Some(*voter));

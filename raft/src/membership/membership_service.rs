@@ -190,7 +190,7 @@ impl Membership for MembershipService {
             )));
         }
         inside.gossip.receive(packet)?;
-        // The answer of chitchat is sent as a separate packet.
+        // The response of chitchat is sent as a separate packet.
         Ok(Response::new(GossipPacket::default()))
     }
 }

@@ -40,13 +40,14 @@ use starling_domain::{
     ClusterCommand, Command, Member, MemberCommand, NodeId, Principal, RequestId, State, WallTime,
 };
 
-/// A change that takes longer is planned anew. Raft may still complete it.
+/// A change that takes longer is planned again. Raft may still complete it.
 const CHANGE_DEADLINE: Duration = Duration::from_secs(10);
 /// A node that is at most this far behind the leader's log counts as caught up.
 const CAUGHT_UP_ENTRIES: u64 = 500;
 /// A node that has answered Raft within this time counts as reached.
 const REACHED_WITHIN: Duration = Duration::from_secs(3);
-/// Longest silence of a non-voting member. Autoscalers replace such nodes, and do not bring them back.
+/// Longest time for which a non-voting member may be unresponsive. Autoscalers replace such nodes, and do not
+/// bring them back.
 const NON_VOTING_FORGET_AFTER: Duration = Duration::from_secs(5 * 60);
 
 /// A member with this label set to `true` never gets a vote. `starling serve --non-voting` sets it.
@@ -56,7 +57,7 @@ pub fn is_non_voting(member: &Member) -> bool {
     member.labels.get(NON_VOTING_LABEL).is_some_and(|value| value == "true")
 }
 
-/// The fate of a removed member's inference log.
+/// Whether a removed member's inference log is preserved.
 #[derive(Debug, Clone, Copy)]
 pub enum LoggedRows {
     /// Other members, or object storage, have all rows.
@@ -93,7 +94,7 @@ pub struct AutopilotConfig {
     pub voters_max: usize,
     /// A voter that is unhealthy for this long loses its vote.
     pub dead_after: Duration,
-    /// A member without a vote that is silent for this long is removed.
+    /// A member without a vote that is unresponsive for this long is removed.
     pub forget_after: Duration,
     /// Pause between two rounds. After a change the next round follows at once.
     pub interval: Duration,
@@ -197,7 +198,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
         }
     }
 
-    /// Lets older copies that have lost their vote receive the log from where theirs ends.
+    /// Lets nodes with a stale disk, once they have lost their vote, receive the log from where theirs ends.
     async fn allow_log_revert(&self, view: &MembershipView) {
         for node in view.stale_nodes.iter().filter(|node| view.settled && !view.votes(**node)) {
             match self.raft.trigger().allow_next_revert(&node.get(), true).await {
@@ -222,7 +223,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
         reached.retain(|node| !stale_nodes.contains(node) && !disk_hangs(node));
         let known = ids(&mut membership.nodes().map(|(node, _)| *node));
         // A node that Raft knows has joined in an earlier entry. Until that entry is applied here, a new
-        // leader would take members for strangers.
+        // leader would mistake members for unknown nodes.
         let is_applied =
             metrics.membership_config.log_id().is_some_and(|log_id| applied.index.get() >= log_id.index);
         let is_committed = metrics.membership_config.log_id() == metrics.committed_membership_config.log_id();

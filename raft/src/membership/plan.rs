@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use starling_domain::{FeatureLevel, NodeId};
 
-/// Fewer voters survive no loss, so a vote that nobody can take over is kept at this number.
+/// Fewer voters survive no loss, so a vote that no other node can take over is kept at this number.
 const VOTERS_MIN: usize = 3;
 /// After an election, a node may count as unhealthy for a moment by the verdict of the former leader.
 const SURELY_UNHEALTHY_AFTER: Duration = Duration::from_secs(1);
@@ -29,7 +29,7 @@ pub struct MembershipView {
     pub settled: bool,
     /// Nodes that have answered Raft recently. This node need not be among them.
     pub reached: BTreeSet<NodeId>,
-    /// Nodes whose disk is an older copy of itself. They count as silent.
+    /// Nodes with a stale disk. They count as unresponsive.
     pub stale_nodes: BTreeSet<NodeId>,
     /// Nodes whose log is nearly as long as the leader's.
     pub caught_up: BTreeSet<NodeId>,
@@ -37,7 +37,7 @@ pub struct MembershipView {
     pub unhealthy_for: BTreeMap<NodeId, Duration>,
     /// Nodes that are shutting down, and wait until their vote or leadership has moved.
     pub stopping: BTreeSet<NodeId>,
-    /// Members that have been silent for so long that they will not return.
+    /// Members that have been unresponsive for so long that they will not return.
     pub gone: BTreeSet<NodeId>,
     /// Most nodes that may vote.
     pub voters_max: usize,
@@ -68,7 +68,7 @@ pub enum VoterChange {
     SetVoters(BTreeSet<NodeId>),
     /// Let another voter lead.
     TransferLeadership(NodeId),
-    /// Remove a member that has been silent for a long time and has no vote.
+    /// Remove a member that has been unresponsive for a long time and has no vote.
     Forget(NodeId),
     /// Allow the commands that all members can read.
     RaiseFeatureLevel(FeatureLevel),

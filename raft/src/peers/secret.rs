@@ -32,7 +32,7 @@ pub struct ClusterSecret([u8; SECRET_BYTES]);
 /// The text is not a secret. The error does not repeat the text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidSecret {
-    /// The text is something else, or was made up by a person.
+    /// The text is something else, or was made up by a user.
     #[error("it does not hold what `starling secret new` makes: a line that begins with flock-")]
     Other,
     /// The text looks like a secret but is incomplete or mistyped.

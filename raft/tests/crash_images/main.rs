@@ -160,7 +160,7 @@ fn report(name: &str, outcomes: &Outcomes) {
     }
 }
 
-/// Uses memory if there is room, since the images need not be durable.
+/// Uses memory if there is space, since the images need not be durable.
 fn work_dir() -> TempDir {
     const MEMORY: &str = "/dev/shm";
     const ROOM_BYTES: u64 = 1 << 30;

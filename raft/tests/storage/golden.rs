@@ -1,4 +1,4 @@
-//! Files that were ever written must stay readable, and are still written alike.
+//! Tests that released file formats stay readable, and are still written with the same bytes.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -270,7 +270,7 @@ fn wherever_the_open_segment_is_torn_the_whole_events_before_it_stay() {
     let whole = fs::read(open_file(&folder)).unwrap();
     for torn in 0..=whole.len() {
         for rest in [0, whole.len() - torn] {
-            // The file is cut off, or its last pages were never written.
+            // The file is truncated, or its last pages were never written.
             let bytes = [&whole[..torn], &vec![0; rest]].concat();
             fs::write(open_file(&folder), bytes).unwrap();
             let mut history = open(&folder);

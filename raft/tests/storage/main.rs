@@ -1,4 +1,4 @@
-//! Tests what a node stores: the Raft log (also when the disk fails, lies, forgets or is damaged), its history
+//! Tests what a node stores: the Raft log (also when the disk fails, lies, forgets or is corrupt), its history
 //! and its snapshots. If the behaviour of the disk does not matter, a test runs on both disks.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]

@@ -1,4 +1,4 @@
-//! Snapshot files are read back completely, or found to be damaged.
+//! Tests that snapshot files are read back completely, or detected as corrupt.
 
 use std::fs;
 

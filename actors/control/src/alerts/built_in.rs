@@ -1,5 +1,5 @@
 //! Conditions that are checked without any declared alert. `starling status` shows them at once, and no
-//! contact is told.
+//! contact is notified.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -52,7 +52,7 @@ pub fn findings(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
             if seen.verdict(&condition, place).0 == Some(true) {
                 let signal = condition.signal;
                 let reading = &seen.first.all[place];
-                // Scripts read this field, so it keeps the former name. People are shown the present one.
+                // Scripts read this field, so it keeps the former name. Users see the current one.
                 let name = signal.former_name().unwrap_or_else(|| signal.name());
                 let command = command_for(signal, &reading.subject);
                 let mut problem =

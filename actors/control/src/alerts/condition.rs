@@ -1,4 +1,4 @@
-//! The condition of an alert: [`When`] as people write it, [`AlertCondition`] as it is evaluated.
+//! The condition of an alert: [`When`] as users write it, [`AlertCondition`] as it is evaluated.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -16,8 +16,8 @@ use crate::signals::{Per, Signal, Unit, window_in_words};
 /// Shortest time for which a lower limit on a request signal must hold. A short pause in the requests fires
 /// nothing.
 const LOW_FOR_MIN: Duration = Duration::from_mins(1);
-/// Default time for which an alert must stay clear before it is over, so that a flickering signal is reported
-/// once.
+/// Default time for which an alert must stay clear before it resolves, so that a flickering signal is
+/// reported once.
 const CLEAR_FOR: Duration = Duration::from_mins(1);
 const HELD_FOR_MAX: Duration = Duration::from_hours(30 * 24);
 /// Limits of `over` for the signals of model quality.
@@ -46,16 +46,16 @@ pub struct When {
     /// The window over which requests are counted. The default is `1m`, and `7d` for model quality.
     #[serde(default)]
     over: Option<ManifestDuration>,
-    /// More than this.
+    /// Fires if the value is greater than this.
     #[serde(default)]
     above: Option<Amount>,
-    /// This or more.
+    /// Fires if the value is greater than or equal to this.
     #[serde(default)]
     at_least: Option<Amount>,
-    /// Less than this.
+    /// Fires if the value is less than this.
     #[serde(default)]
     below: Option<Amount>,
-    /// This or less.
+    /// Fires if the value is less than or equal to this.
     #[serde(default)]
     at_most: Option<Amount>,
     /// Minimum number of requests (for `drift` and model quality, rows). Below it the alert is not evaluated.
@@ -105,10 +105,10 @@ struct Slo {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 enum Burn {
-    /// 2 % of it in an hour, or 5 % in six.
+    /// 2 % of the budget in an hour, or 5 % in six.
     #[default]
     Fast,
-    /// 10 % of it in three days.
+    /// 10 % of the budget in three days.
     Slow,
 }
 
@@ -116,10 +116,10 @@ enum Burn {
 #[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Clear {
-    /// Only when there is more than this.
+    /// Resolves only when the value is greater than this.
     #[serde(default)]
     above: Option<Amount>,
-    /// Only when there is less than this.
+    /// Resolves only when the value is less than this.
     #[serde(default)]
     below: Option<Amount>,
     /// How long that must last without interruption. The default is `1m`.
@@ -412,7 +412,7 @@ impl AlertCondition {
         self.custom_metric.as_ref().map_or_else(|| self.signal.name(), CustomMetricName::as_str)
     }
 
-    /// The limit as a number, if the signal is one. Of several it is the first.
+    /// The limit as a number, if the signal is one. If there are several, returns the first.
     pub fn limit(&self) -> Option<f64> {
         match &self.test {
             ConditionTest::Bound { .. } if self.signal.unit() == Unit::Fact => None,
@@ -421,7 +421,7 @@ impl AlertCondition {
         }
     }
 
-    /// The [limit](Self::limit) in words, such as `above 1%`.
+    /// The [limit](Self::limit) as text, such as `above 1%`.
     pub fn describe_limit(&self) -> Option<String> {
         let bound = match &self.test {
             ConditionTest::Bound { bound, .. } => *bound,

@@ -81,7 +81,7 @@ impl AlertController {
         Ok(Self { parts: Arc::new(parts), dispatcher })
     }
 
-    /// While this node leads, repeats what still fires to contacts that would otherwise take it for over.
+    /// While this node leads, resends firing alerts to contacts that would otherwise consider them resolved.
     pub async fn repeat(self: Arc<Self>) {
         let consensus = &self.parts.consensus;
         loop {
@@ -116,7 +116,8 @@ impl Controller for AlertController {
     }
 }
 
-/// New episodes get commands of their own. If the log has no room for them, the end of others is still written.
+/// New episodes get commands of their own. If the log has no capacity for them, the end of others is still
+/// written.
 fn set_episodes(details: Vec<DetailUpdate>) -> Vec<ResourceCommand> {
     let (new, known): (Vec<_>, Vec<_>) =
         details.into_iter().partition(|update| update.after == LogIndex::default());

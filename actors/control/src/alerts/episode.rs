@@ -1,5 +1,5 @@
-//! An episode is what the log keeps about an alert for one subject, until the alert is over. Pure, so that a
-//! new leader continues where the previous one stopped.
+//! An episode is the stored state of an alert for one subject, until the alert resolves. Pure, so that a new
+//! leader continues where the previous one stopped.
 
 use std::time::Duration;
 
@@ -16,11 +16,11 @@ pub struct Episode {
     pub state: AlertState,
     /// Time at which the condition began to hold, in RFC 3339.
     pub since: String,
-    /// The values or the reason that led to this state, in words.
+    /// Describes the values or the reason that led to this state.
     pub why: String,
     #[serde(default)]
     pub severity: Severity,
-    /// Contacts that were told, or will be.
+    /// Contacts that were notified, or will be.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notify: Vec<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -28,11 +28,11 @@ pub struct Episode {
     /// The message that this log entry sends to the contacts; `None` for no message.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tell: Option<AlertNotice>,
-    /// The log entry that first told the contacts, if it was an earlier one.
+    /// The log entry that first notified the contacts, if it was an earlier one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub told: Option<u64>,
-    /// Time at which the contacts were last told, in microseconds of the log's time, if it was before this
-    /// entry.
+    /// Time at which the contacts were last notified, in microseconds of the log's time, if it was before
+    /// this entry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub told_last: Option<u64>,
 }
@@ -88,19 +88,19 @@ impl Episode {
         serde_json::from_str(&detail.text).ok()
     }
 
-    /// The log entry that first told the contacts. Alerts that were reported together share it.
+    /// The log entry that first notified the contacts. Alerts that were reported together share it.
     pub fn notified_at(&self, index: LogIndex) -> Option<u64> {
         self.told.or_else(|| (self.tell == Some(AlertNotice::Fires)).then_some(index.get()))
     }
 
-    /// Time at which the contacts were last told, in microseconds of the log's time.
+    /// Time at which the contacts were last notified, in microseconds of the log's time.
     pub(super) fn last_notified(&self, detail: &Detail) -> u64 {
         self.told_last.unwrap_or(detail.at.as_micros())
     }
 }
 
 /// `before` holds the stage, the time since the episode reached it, and the time since the contacts were last
-/// told.
+/// notified.
 pub(super) fn next(
     before: Option<(AlertState, Duration, Option<Duration>)>,
     look: Evaluation,

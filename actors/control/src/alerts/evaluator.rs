@@ -37,7 +37,7 @@ pub(super) struct ParsedAlert {
 pub(super) struct EvaluationTime {
     /// The log's clock, which never jumps.
     pub log_time: LogTime,
-    /// The wall clock, for times that people see and for silences.
+    /// The wall clock, for times that users see and for silences.
     pub wall: Timestamp,
 }
 
@@ -135,7 +135,7 @@ impl ParsedAlert {
             return None;
         }
         let told = known.zip(episode.as_ref()).and_then(|(detail, episode)| {
-            // The alert was handed over to other contacts, which have not been told yet.
+            // The alert was handed over to other contacts, which have not been notified yet.
             let is_handed_over =
                 episode.state == AlertState::Firing && episode.tell == Some(AlertNotice::IsOver);
             if is_handed_over { None } else { episode.notified_at(detail.index) }
@@ -157,15 +157,16 @@ impl ParsedAlert {
         let is_new = |name: &String| fires.is_some_and(|episode| !episode.notify.contains(name));
         let names_others = told.is_some() && alert.notify.iter().any(is_new);
         let (state, tell, is_last) = match next(before, look, times) {
-            // The old contacts hear that the alert is over. The next round tells the new ones that it fires.
+            // The old contacts are notified that the alert is resolved. The next round notifies the new ones
+            // that it fires.
             Transition::Stay if names_others => (AlertState::Firing, Some(AlertNotice::IsOver), false),
             Transition::Stay => return None,
             Transition::Forget => (AlertState::Over, None, true),
             Transition::Become(state, tell) => (state, tell, state == AlertState::Over),
         };
         let since = episode.as_ref().map_or_else(|| seconds(now.wall), |episode| episode.since.clone());
-        // Contacts that were told of the beginning are told of the end, even if the alert names others by
-        // now.
+        // Contacts that were notified of the start are also notified of the end, even if the alert now names
+        // others.
         let (severity, notify, runbook) = match episode {
             Some(was) if told.is_some() => (was.severity, was.notify, was.runbook),
             _ => (alert.severity, alert.notify.clone(), alert.runbook.clone()),

@@ -15,7 +15,7 @@ struct Limit {
     used: usize,
     max: usize,
     what: &'static str,
-    /// Says what is refused at the limit, and what to do.
+    /// Explains what is refused at the limit, and what to do.
     advice: &'static str,
 }
 

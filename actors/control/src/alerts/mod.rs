@@ -1,4 +1,4 @@
-//! `kind: Alert` and `kind: Silence`: conditions to watch, and the contacts that are told when one holds.
+//! `kind: Alert` and `kind: Silence`: conditions to watch, and the contacts that are notified when one holds.
 
 mod built_in;
 mod certificates;
@@ -168,8 +168,8 @@ pub fn condition_of(document: &str) -> Result<AlertCondition, FieldError> {
     serde_json::from_value::<Alert>(document["spec"].take()).map_err(invalid)?.when.read()
 }
 
-/// Evaluates a condition now. Returns the name of each subject, its value in words, and whether the condition
-/// holds.
+/// Evaluates a condition now. Returns the name of each subject, its formatted value, and whether the
+/// condition holds.
 pub fn test(
     condition: &AlertCondition,
     context: &mut readings::EvaluationContext<'_>,

@@ -26,8 +26,8 @@ struct SubjectAlert<'a> {
     episode: Episode,
 }
 
-/// Changes with the same key share a message: its kind, the log entry that first told the contacts, and the
-/// contacts.
+/// Changes with the same key share a message: its kind, the log entry that first notified the contacts, and
+/// the contacts.
 type GroupKey = (AlertNotice, u64, Vec<String>);
 
 /// Returns the messages that one log entry sends, each with its contact.
@@ -54,8 +54,8 @@ pub fn messages(record: &HistoryRecord) -> Vec<(String, Message)> {
     together.into_iter().flat_map(to_all).collect()
 }
 
-/// Returns the contacts that one entry of an alert's history told, and the thread of their message. `json` is
-/// the detail that the entry has set. Returns `None` if nobody was told.
+/// Returns the contacts that one entry of an alert's history notified, and the thread of their message.
+/// `json` is the detail that the entry has set. Returns `None` if nobody was notified.
 pub fn notified(json: &str, entry: u64) -> Option<(Vec<String>, String)> {
     let episode: Episode = serde_json::from_str(json).ok()?;
     episode.tell?;
@@ -69,8 +69,8 @@ fn thread(told: u64, notify: &[String]) -> String {
     format!("alert/{told}/{}", notify.join("+"))
 }
 
-/// Returns everything that contacts were told and that still fires, by contact. It is repeated to contacts
-/// that would otherwise take it for over, with the current values.
+/// Returns the notified alerts that still fire, by contact. They are resent, with the current values, to
+/// contacts that would otherwise consider them resolved.
 pub fn reminders(context: &mut EvaluationContext<'_>, at: WallTime) -> BTreeMap<String, Message> {
     let mut by_contact: BTreeMap<String, Vec<SubjectAlert<'_>>> = BTreeMap::new();
     for alert in all_of::<Alert>(context.state).filter(|alert| !alert.details.is_empty()) {

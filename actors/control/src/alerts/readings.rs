@@ -27,9 +27,9 @@ pub struct EvaluationContext<'a> {
     /// The kinds of resources, which measure their own signals.
     pub(super) kinds: &'a [KindInfo],
     pub state: &'a State,
-    /// The members that are heard from.
+    /// The members that are reachable.
     pub live: &'a BTreeSet<NodeId>,
-    /// The unhealthy members, whether or not they are heard from.
+    /// The unhealthy members, whether or not they are reachable.
     pub(super) problems: BTreeMap<NodeId, NodeProblem>,
     /// The latest report of each node.
     pub reports: &'a [NodeReport],
@@ -79,7 +79,7 @@ impl<'a> EvaluationContext<'a> {
         Self { problems: health.problems.clone(), ..self }
     }
 
-    /// A member that is not heard from counts as down, unless a more exact reason is known.
+    /// A member that is unreachable counts as down, unless a more exact reason is known.
     pub(super) fn problem_of(&self, node: NodeId) -> Option<NodeProblem> {
         self.problems
             .get(&node)
@@ -247,7 +247,7 @@ fn unreachable_since(context: &EvaluationContext<'_>, node: NodeId) -> Option<Ti
     Timestamp::from_microsecond(micros).ok()
 }
 
-/// Ignores versions that are on their way, and silent nodes, which have a signal of their own.
+/// Ignores versions that are still loading, and unreachable nodes, which have a signal of their own.
 fn missing_versions(model: &Model, live: &BTreeSet<NodeId>, absences: VersionAbsences) -> Vec<Reading> {
     let mut said = Vec::new();
     for (ordinal, absences) in absences {

@@ -22,7 +22,7 @@ pub(super) struct Counted {
     pub missing: String,
 }
 
-/// The place of each subject in [`Counted::by_subject`], by the ids that `per` needs.
+/// The index of each subject in [`Counted::by_subject`], by the ids that `per` needs.
 struct Places {
     per: Per,
     by_id: HashMap<(u64, u64), usize>,

@@ -1,4 +1,5 @@
-//! `kind: Silence`: a time in which nobody is told of an alert. The alert is still evaluated and shown.
+//! `kind: Silence`: a period in which an alert sends no notifications. The alert is still evaluated and
+//! shown.
 
 use jiff::Timestamp;
 use schemars::JsonSchema;
@@ -37,7 +38,7 @@ impl Silence {
     pub fn declare(alert: &str, only: Option<&str>, until: Timestamp, comment: &str) -> (String, Value) {
         let named = |pattern: &str| pattern.replace('*', "all").replace(' ', "-");
         let mut name = [alert].into_iter().chain(only).map(named).collect::<Vec<_>>().join("-");
-        // The value of a segment may be long and have any characters. The checksum keeps such names apart.
+        // The value of a segment may be long and have any characters. The checksum keeps such names distinct.
         if name.parse::<ResourceName>().is_err() {
             let allowed =
                 name.chars().map(|letter| if letter.is_ascii_alphanumeric() { letter } else { '-' });
@@ -60,7 +61,7 @@ impl Silence {
         holds && matches_pattern(&self.alert, alert) && self.is_for(about)
     }
 
-    /// Whether `only` matches the subject. People copy the subject from a notification, with its kind.
+    /// Whether `only` matches the subject. Users copy the subject from a notification, with its kind.
     pub(super) fn is_for(&self, about: &str) -> bool {
         self.only.as_ref().is_none_or(|only| is_about(only, name_of(about)) || matches_pattern(only, about))
     }

@@ -235,7 +235,7 @@ fn silence_for_an_hour_is_noticed_also_of_a_model_that_nobody_has_asked_yet() {
     let asked: Vec<NodeReport> =
         world.nodes.iter().map(|node| report(node.get(), &[(world.models[0], 3, 0)])).collect();
     world.rounds(30, MINUTE, &asked);
-    // One node is silent, and may have had requests.
+    // One node has not reported, and may have had requests.
     world.rounds(5, MINUTE, &asked[..1]);
     assert_eq!(world.take_told(), [""; 0]);
     world.rounds(30, MINUTE, &asked);
@@ -252,7 +252,7 @@ fn a_budget_that_burns_is_noticed_by_two_windows() {
     let mut slow = world.reports(1, 986, 14);
     world.round(MINUTE, &slow);
     assert_eq!(world.take_told(), ["contact:ops: Alert budget: model m0000"]);
-    // The alert is over as soon as the short windows are clean, though the long ones are not.
+    // The alert resolves as soon as the short windows are clean, though the long ones are not.
     for window in slow.iter_mut().flat_map(|report| &mut report.windows) {
         if window.over_ms <= 30 * 60_000 {
             window.counts[0].errors = 0;

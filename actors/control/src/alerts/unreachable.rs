@@ -1,4 +1,4 @@
-//! Finds alerts and rollouts that name missing contacts, or that reach nobody.
+//! Finds alerts and rollouts that name missing contacts, or that cannot notify any contact.
 
 use std::collections::BTreeMap;
 
@@ -55,7 +55,7 @@ pub(super) fn findings(state: &State) -> Vec<Problem> {
 }
 
 /// Describes missing contacts. A failing contact has a finding of its own, so it counts here only if nobody
-/// else is told. `others` is the number of other addresses that are told.
+/// else is notified. `others` is the number of other addresses that are notified.
 pub(super) fn problem(contacts: &Contacts<'_>, names: &[&str], others: usize) -> Option<String> {
     let undeclared =
         |name: &&str| (!contacts.contains_key(name)).then(|| format!("there is no contact '{name}'"));

@@ -6,8 +6,9 @@ use super::Signal;
 use super::readings::EvaluationContext;
 use crate::signals::{Per, Reading};
 
-/// Returns each signal of everything that it is counted for, over its default window. `wanted` is such as
-/// `model/digits`, which includes its versions, or `model` for all models; empty for all.
+/// Returns the value of each signal for each subject, over its default window. `wanted` is a filter such as
+/// `model/digits`, which includes its versions, or `model` for all models. An empty filter matches
+/// everything.
 pub fn values(context: &mut EvaluationContext<'_>, wanted: &str) -> Vec<SignalValue> {
     let mut values = Vec::new();
     for signal in Signal::ALL {
@@ -37,8 +38,8 @@ fn value(signal: Signal, reading: &Reading) -> SignalValue {
     }
 }
 
-/// Whether something of this kind can be wanted. Pages ask for all models every few seconds, which should not
-/// count what all versions do as well.
+/// Whether the filter can match a subject of this kind. The web UI polls all models every few seconds, and
+/// that should not also compute the values of all versions.
 fn may_be_wanted(wanted: &str, per: Per) -> bool {
     wanted != "model" || per == Per::Model
 }

@@ -18,7 +18,7 @@ impl From<DeliveryError> for StepError {
     }
 }
 
-/// Makes the call of a run. Returns its result in words.
+/// Makes the call of a run. Returns a description of the result.
 pub(super) async fn call(
     posts: &Webhooks,
     one: &AutomationState,
@@ -49,7 +49,7 @@ async fn dispatch(posts: &Webhooks, workflow: &Workflow) -> Result<(), DeliveryE
     called.map_err(|error| error.without(&token))
 }
 
-/// The id of the message is that of the run, so the receiver can tell a repeat.
+/// The id of the message is that of the run, so the receiver can detect a duplicate.
 async fn post(
     posts: &Webhooks,
     webhook: &Webhook,

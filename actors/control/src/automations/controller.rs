@@ -1,5 +1,5 @@
-//! Looks after all automations on the leader. Pushes take long, so each automation has a task of its own for its
-//! present step. What a step has led to is written to the log, and the next step follows from there.
+//! Runs all automations on the leader. Pushes take long, so each automation runs its current step in its own
+//! task. The result of a step is written to the Raft log, and determines the next step.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ use crate::resources::document::spec_of;
 
 /// Number of automations that take a step at once.
 const AT_ONCE_MAX: usize = 16;
-/// Tries to write down what a step has led to, and the pause between them.
+/// Number of attempts to record the result of a step, and the pause between them.
 const WRITES_MAX: u32 = 60;
 const WRITE_AGAIN: Duration = Duration::from_secs(1);
 
@@ -71,8 +71,8 @@ impl AutomationController {
         self.worker.stop.cancel();
     }
 
-    /// Says what a run of this automation would do now, and changes nothing. The model's files are checked if they
-    /// can be downloaded within `download_limit`.
+    /// Describes what a run of this automation would do now, and changes nothing. The model's files are checked if
+    /// they can be downloaded within `download_limit`.
     pub async fn forecast(
         &self,
         automation: &Arc<Resource>,
@@ -155,7 +155,7 @@ impl Worker {
         (applied.state, StepTime { wall: Timestamp::now(), log_micros, index: applied.index })
     }
 
-    /// Takes one step, and writes down what it has led to.
+    /// Runs one step and records its result.
     async fn take(&self, automation: &Arc<Resource>, step: RunStep) {
         let Some(one) = AutomationState::new(automation) else { return };
         let news: Vec<DetailUpdate> = match (one.open(), step) {
@@ -201,7 +201,7 @@ impl Worker {
         }
     }
 
-    /// Fetches and pushes what the source has. If it has changed, the run continues with the newer model.
+    /// Fetches and pushes the source's model. If it has changed, the run continues with the newer model.
     async fn push(&self, one: &AutomationState, run: &RunRecord) -> Result<Option<DetailUpdate>, StepError> {
         let resolved = self.sources.resolve_stable(one).await?;
         if resolved.fingerprint != run.run.fingerprint {
@@ -248,7 +248,8 @@ impl Worker {
         self.deploy.start(one.name(), name, &plan, run.run.again || replaces).await
     }
 
-    /// Writes until the log takes it, because a call is not to be made again for want of a note.
+    /// Retries until the Raft log accepts the write. Otherwise a call could be repeated because it was not
+    /// recorded.
     async fn write(&self, details: Vec<DetailUpdate>) {
         if details.is_empty() {
             return;

@@ -1,4 +1,4 @@
-//! The calls that an automation makes in its own name, as a person would by the admin API.
+//! The operations that an automation performs under its own name, like a user of the admin API.
 
 use std::fmt::Display;
 use std::path::Path;
@@ -21,7 +21,7 @@ pub struct NewVersion<'a> {
     /// An empty folder for further files, which is deleted after the push.
     pub scratch: &'a Path,
     pub source: &'a ResolvedSource,
-    /// Whether it may be code.
+    /// Whether the model may contain code.
     pub code: bool,
     /// Checks the files and chooses the label, but uploads nothing.
     pub dry_run: bool,
@@ -71,7 +71,7 @@ pub trait Deploy: Send + Sync + 'static {
         version: NewVersion<'a>,
     ) -> BoxFuture<'a, Result<PushOutcome, StepError>>;
 
-    /// Starts a rollout. If it goes on already, nothing changes. `again` starts one anew that has ended.
+    /// Starts a rollout, unless it is already running. `again` restarts one that has ended.
     fn start<'a>(
         &'a self,
         by: &'a str,

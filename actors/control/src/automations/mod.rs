@@ -1,13 +1,14 @@
-//! `kind: Automation`: the steps from training to traffic that a person would otherwise take. A model that moves in a
-//! registry is pushed and rolled out; an alert or a webhook starts a workflow.
+//! `kind: Automation`: the steps from training to traffic that a user would otherwise take. A new model in a registry
+//! is pushed and rolled out; an alert or a webhook starts a workflow.
 //!
 //! ```text
 //! registry, alert, webhook, person ──► run ──► push ──► rollout
 //!                                       └────► call of GitHub or of a webhook
 //! ```
 //!
-//! The log keeps the runs ([`run`]). From a run, the models and the rollouts that there are follows its next step
-//! ([`next`]), so another leader goes on where the last one stopped. The leader takes the steps ([`controller`]).
+//! The Raft log stores the runs ([`run`]). A run's next step ([`next`]) is derived from the run and the existing
+//! models and rollouts, so a new leader continues where the last one stopped. The leader executes the steps
+//! ([`controller`]).
 
 mod call;
 mod controller;
@@ -43,7 +44,7 @@ use crate::resources::{FieldError, Kind, Secret, Subject};
 use crate::sources::{ModelSource, has_credentials, without_secrets};
 use crate::suggestions::did_you_mean;
 
-/// Most contacts of an automation. Its rollouts tell the same contacts, and take no more.
+/// Most contacts of an automation. Its rollouts notify the same contacts, and have the same limit.
 const CONTACTS_MAX: usize = 8;
 const SECRETS_MAX: usize = 20;
 const SOURCE_CHARACTERS_MAX: usize = 500;
@@ -54,7 +55,7 @@ const INPUTS_MAX: usize = 25;
 /// The feature level of filters for webhooks, of further variables, and of the addresses that MLflow and the Hub write.
 const FILTERS_SINCE: FeatureLevel = FeatureLevel::new(13);
 
-/// Does by itself what a person would do next.
+/// Pushes and rolls out a model, or calls another service, when an event occurs.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Automation {
@@ -88,7 +89,7 @@ pub struct Trigger {
     /// A run starts with `POST /v1/automations/NAME`.
     #[serde(default)]
     pub webhook: Option<WebhookTrigger>,
-    /// How often the source is asked, and the shortest time between two runs: `1m` unless it is said.
+    /// How often the source is polled, and the shortest time between two runs. Default: `1m`.
     #[serde(default)]
     pub every: Option<ManifestDuration>,
 }
@@ -116,7 +117,7 @@ pub struct WebhookTrigger {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Action {
-    /// Pushes what the source has as a version.
+    /// Pushes the source's current model as a version.
     #[serde(default)]
     pub push: Option<Push>,
     /// Rolls the version out as soon as it is ready.
@@ -139,8 +140,8 @@ pub struct Push {
     /// The source, where `when` names none.
     #[serde(default)]
     pub from: Option<String>,
-    /// Whether it may be code, such as a Python model. Whoever writes to the source can then do whatever the user of
-    /// the nodes can.
+    /// Whether the model may contain code, as a Python model does. Anyone who can write to the source then has all
+    /// rights of the nodes' user.
     #[serde(default)]
     pub code: bool,
 }
@@ -162,7 +163,7 @@ pub struct Workflow {
     pub repository: String,
     /// Its file below `.github/workflows/`, such as `train.yml`.
     pub workflow: String,
-    /// The branch or tag: `main` unless it is said.
+    /// The branch or tag. Default: `main`.
     #[serde(default, rename = "ref")]
     pub branch: Option<String>,
     /// Inputs of the workflow.

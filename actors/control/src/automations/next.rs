@@ -52,20 +52,20 @@ pub(super) struct AutomationState {
 pub(super) struct StepTime {
     pub wall: Timestamp,
     pub log_micros: u64,
-    /// Index of the state that is looked at.
+    /// Log index of the state that is evaluated.
     pub index: LogIndex,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum RunStep {
-    /// Ask the source what it has.
+    /// Query the source for its current model.
     Resolve,
     /// Download the model, and push it unless the cluster has the same content.
     Push,
     Start(RolloutName),
     /// Call GitHub or the webhook.
     Call,
-    /// Something else has to happen first, as the text says.
+    /// Something else has to happen first, which the text describes.
     Wait(String),
     End(RunOutcome),
 }
@@ -77,7 +77,7 @@ pub(super) struct RunOutcome {
     pub why: String,
     /// The rollout that has ended with the run.
     pub rollout: String,
-    /// Whether the contacts have heard of a failure already.
+    /// Whether the contacts have been notified of a failure already.
     pub is_reported: bool,
 }
 
@@ -106,7 +106,7 @@ impl AutomationState {
         self.resource.key.name.as_str()
     }
 
-    /// The run that goes on.
+    /// The active run.
     pub fn open(&self) -> Option<&RunRecord> {
         self.runs.iter().find(|run| !run.is_over())
     }
@@ -146,8 +146,8 @@ pub(super) fn begin_for_correction(one: &AutomationState, now: StepTime) -> Opti
     is_corrected.then(|| begin_run(&one.resource, &one.runs, run, now.wall).1)
 }
 
-/// Begins a run if the alert of the automation fires anew. Alerts about its own rollouts do not count, because a
-/// rollout that fails would start the next one.
+/// Begins a run if the alert of the automation fires again. Alerts about its own rollouts do not count, because
+/// a rollout that fails would start the next one.
 pub(super) fn begin_for_alert(one: &AutomationState, state: &State, now: StepTime) -> Option<DetailUpdate> {
     let name = one.automation.when.alert.as_deref()?;
     if one.open().is_some() {
@@ -168,7 +168,7 @@ pub(super) fn begin_for_alert(one: &AutomationState, state: &State, now: StepTim
     Some(begin_run(&one.resource, &one.runs, run, now.wall).1)
 }
 
-/// Returns the next step of a run that goes on.
+/// Returns the next step of an active run.
 pub(super) fn step(one: &AutomationState, run: &RunRecord, state: &State, now: StepTime) -> RunStep {
     if let Some(why) = pause(one, run, now) {
         return RunStep::Wait(why);
@@ -269,7 +269,7 @@ fn roll_out(
         has_own_rollout: own.is_some(),
         is_live: has_whole_route(state, &push.model, version.ordinal),
         was_refused: known.is_some() || has_lost_traffic || one.before(run).any(has_rolled_it_out),
-        // A rollout that was aborted while the run waited is not what the person wanted to start again.
+        // A rollout that was aborted while the run waited is not what the user wanted to start again.
         again: run.run.again && known.is_none_or(|rollout| rollout.revision.get() <= run.run.after),
         in_the_way: in_the_way.map(|other| other.name.as_str()),
     };
@@ -397,7 +397,7 @@ pub(super) fn delete_old_runs(one: &AutomationState) -> impl Iterator<Item = Det
     })
 }
 
-/// Says what a run would do now. `run` has what is known about the source's model.
+/// Describes what a run would do now. `run` has what is known about the source's model.
 pub(super) fn forecast(one: &AutomationState, run: AutomationRun, state: &State, now: StepTime) -> String {
     let run = AutomationRun { again: true, after: now.index.get(), ..run };
     // The run has not begun, so its id comes after all others.

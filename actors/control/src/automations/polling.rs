@@ -10,7 +10,7 @@ use crate::contacts::message::shortened;
 use crate::jobs::run::{format_time, set_detail};
 use crate::sources::ResolvedSource;
 
-/// Name of the detail that says why a source cannot be polled.
+/// Name of the detail that records why a source cannot be polled.
 const SOURCE: &str = "source";
 /// Number of failures in a row after which contacts are notified.
 const FAILURES_BEFORE_NOTIFYING: u32 = 3;
@@ -117,7 +117,8 @@ pub(super) fn on_pushed(
     }
 }
 
-/// Returns the run before this one, if its result would stand for the same model. A failed push is tried again.
+/// Returns the run before this one, if its result would still apply to the same model. A failed push is tried
+/// again.
 fn repeatable<'a>(one: &'a AutomationState, open: &'a RunRecord) -> Option<&'a AutomationRun> {
     let last = &one.before(open).next()?.run;
     let is_settled = last.state == RunState::Done || !last.rollout.is_empty();

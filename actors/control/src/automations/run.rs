@@ -7,7 +7,7 @@ use starling_domain::{LogIndex, Resource};
 
 use crate::jobs::run::{format_time, id_after, run_name, set_detail};
 
-/// Name of the detail that says who has paused the automation.
+/// Name of the detail that records who has paused the automation.
 pub const PAUSED: &str = "paused";
 
 /// One run, kept as the detail `run ID`.
@@ -15,7 +15,7 @@ pub const PAUSED: &str = "paused";
 #[serde(rename_all = "camelCase")]
 pub struct AutomationRun {
     pub state: RunState,
-    /// Cause of the run, in words.
+    /// Describes the cause of the run.
     pub cause: String,
     /// Time at which the run began, in RFC 3339.
     pub began: String,
@@ -41,7 +41,7 @@ pub struct AutomationRun {
     pub why: String,
     /// Index of the log when the run began. Rollouts that started later belong to the run.
     pub after: u64,
-    /// Whether a person has started the run, who also wants a rollout that has ended before.
+    /// Whether a user has started the run, who also wants a rollout that has ended before.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub again: bool,
     /// If an alert has started the run: the latest time since which it fires for one of its subjects, in RFC 3339.
@@ -103,7 +103,7 @@ pub struct RunRecord {
     pub changed_at: u64,
 }
 
-/// The detail that says who has paused an automation.
+/// The detail that records who has paused an automation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AutomationPause {
     /// Always `paused`, for lists.

@@ -61,13 +61,13 @@ impl SourceSteps {
         *next_poll = (*next_poll).max(Some(Instant::now() + pause.min(RETRY_AFTER_MAX)));
     }
 
-    /// Returns what the source has at this moment, even if an upload is under way.
+    /// Returns the source's model at this moment, even if an upload is under way.
     pub(super) async fn resolve(&self, one: &AutomationState) -> Result<ResolvedSource, StepError> {
         let (source, config) = self.source(one).await?;
         Ok(source.resolve(&config).await?)
     }
 
-    /// Returns what the source has, once it has stopped changing.
+    /// Returns the source's model, once it has stopped changing.
     pub(super) async fn resolve_stable(&self, one: &AutomationState) -> Result<ResolvedSource, StepError> {
         let (source, config) = self.source(one).await?;
         let first = source.resolve(&config).await?;

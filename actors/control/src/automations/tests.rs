@@ -137,7 +137,7 @@ impl World {
         }
     }
 
-    /// Starts a run as a webhook does, or `again` as a person does.
+    /// Starts a run as a webhook does, or `again` as a user does.
     fn start_run(&mut self, again: bool) {
         let one = self.one();
         let after = self.cluster.index;

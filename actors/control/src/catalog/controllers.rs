@@ -1,4 +1,4 @@
-//! Runs the tasks that look after resources on one node: the controllers of all kinds, the work for jobs, and
+//! Runs the tasks that reconcile resources on one node: the controllers of all kinds, the work for jobs, and
 //! notifications.
 
 use std::sync::Arc;

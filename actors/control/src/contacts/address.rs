@@ -1,5 +1,5 @@
-//! Addresses to which messages are posted. An address with a path often lets anybody post there who knows it,
-//! so it is a secret. An address with only a host is not.
+//! URLs to which notifications are posted. Anyone who knows a URL with a path can often post to it, so it is
+//! a secret. A URL with only a host is not.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! Converts messages to the form of an Alertmanager's `POST /api/v2/alerts`.
+//! Converts messages to the format of an Alertmanager's `POST /api/v2/alerts`.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::address::Address;
 use super::message::{Message, MessageAlert, SubjectState};
 
-/// An alert ends after this time, even if no message says that it is over.
+/// An alert ends after this time, even if no message resolves it.
 const LASTS_MAX: Duration = Duration::from_hours(24);
 /// Long enough for the Alertmanager to group and forward a notice, which no later message resolves.
 const NOTICE_LASTS: Duration = Duration::from_mins(15);
@@ -23,8 +23,8 @@ pub struct Alertmanager {
     pub url: Address,
 }
 
-/// An Alertmanager tells alerts apart by their labels, so the labels contain nothing that changes while an
-/// alert lasts.
+/// An Alertmanager identifies alerts by their labels, so the labels contain nothing that changes while an
+/// alert fires.
 pub(super) fn alerts(message: &Message) -> Value {
     let at = message.at.as_unix_micros();
     if message.alerts.is_empty() {
@@ -38,8 +38,8 @@ pub(super) fn alerts(message: &Message) -> Value {
         alert["endsAt"] = json!(rfc_3339(at + duration.as_micros() as u64));
         return json!([alert]);
     }
-    // A firing alert has no end time. It is repeated every minute, and the Alertmanager ends it if it hears
-    // nothing of it for five minutes.
+    // A firing alert has no end time. It is repeated every minute, and the Alertmanager resolves it if it
+    // receives no update for five minutes.
     let of_listed = |listed: &MessageAlert| {
         let mut alert = alert(message, listed);
         if message.condition == SubjectState::Over {
@@ -78,7 +78,7 @@ fn alert(message: &Message, listed: &MessageAlert) -> Value {
     if let Some(url) = message.url() {
         alert["generatorURL"] = json!(url);
     }
-    // An alert that is over began earlier, and the Alertmanager knows when.
+    // A resolved alert started earlier, and the Alertmanager already has its start time.
     if message.condition != SubjectState::Over {
         alert["startsAt"] = json!(rfc_3339(message.at.as_unix_micros()));
     }

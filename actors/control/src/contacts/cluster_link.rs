@@ -19,7 +19,7 @@ const ID_CHARACTERS: usize = 8;
 /// The cluster, as one contact knows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterLink {
-    /// Id of the cluster. A cluster that is founded anew has another one.
+    /// Id of the cluster. A cluster that is recreated has another one.
     pub id: String,
     name: Option<String>,
     /// Address of the REST port, such as `https://ml.example.com`.

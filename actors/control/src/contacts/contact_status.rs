@@ -13,8 +13,8 @@ use super::last_delivery::{self, LastDelivery};
 use crate::resources::all_of;
 use crate::signals::{ClusterView, Monitored, ObjectRef, Probe, Reading, Signal};
 
-/// Number of working contacts whose last message the log keeps. It has room for 20,000 details, and alerts
-/// need it.
+/// Number of working contacts whose last message the log keeps. The log holds at most 20,000 details, and
+/// alerts need that capacity.
 const KEPT_MAX: usize = 1_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,11 +26,11 @@ pub struct ContactStatus {
     /// The reason, if the contact is not ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// A node that lacks the secret, if the leader has it and can tell the contact.
+    /// A node that lacks the secret, if the leader has it and can notify the contact.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub missing_on: Option<u64>,
     /// Index of the log entry with the last message that was known when this status was written; 0 if there
-    /// was none. `None` if the release before has written the status.
+    /// was none. `None` if the previous release has written the status.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_message: Option<u64>,
 }
@@ -84,7 +84,7 @@ pub fn problem(contact: &Resource) -> Option<String> {
     if status.state == ContactState::Ready { None } else { status.reason }
 }
 
-/// Returns the reason why the leader cannot tell the contact, as the contact's status says.
+/// Returns the reason why the leader cannot notify the contact, according to the contact's status.
 pub fn why_unreachable(contact: &Resource) -> Option<String> {
     let problem = problem(contact)?;
     ContactStatus::new(contact)?.missing_on.is_none().then_some(problem)
@@ -235,7 +235,7 @@ mod tests {
             (Some(("failing", "500")), Some(refused("500")), now(), None),
             (Some(("failing", "timeout")), Some(refused("500")), now(), Some(failing)),
             (Some(("failing", "500")), Some(Ok(())), now(), Some(ready_again)),
-            // A node of the release before has noted the failure.
+            // A node of the previous release has noted the failure.
             (Some(("failing", "500")), None, now(), None),
             (Some(("ready", "")), None, here(), Some(secret_missing)),
             (Some(("secretMissing", "X is not set")), None, here(), None),

@@ -1,4 +1,4 @@
-//! Reasons why a contact was not told, and whether another try could help.
+//! Reasons why a contact was not notified, and whether another try could help.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -39,9 +39,9 @@ pub enum DeliveryError {
     #[error("it answered with {status}{}{said}{}", if said.is_empty() { "" } else { ": " }, redirected(status))]
     Refused {
         status: StatusCode,
-        /// Beginning of the answer's text.
+        /// Start of the response body.
         said: String,
-        /// Time after which the server wants to be asked again, if it says so.
+        /// The delay that the server has requested before a retry, if any.
         retry_after: Option<Duration>,
     },
     /// The contact is not declared, or not yet.
@@ -58,7 +58,7 @@ pub enum DeliveryError {
     Mail {
         /// Whether the server will refuse later tries too.
         is_final: bool,
-        /// The server's own words.
+        /// The server's error message.
         reason: String,
     },
     /// The mail server has accepted only some of the mailboxes.
@@ -162,7 +162,7 @@ impl DeliveryError {
         }
     }
 
-    /// Time for which the server does not want to be asked again.
+    /// The delay that the server has requested before a retry, if any.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Refused { retry_after, .. } => *retry_after,

@@ -113,13 +113,13 @@ impl NotificationDispatcher {
         }
     }
 
-    /// A leader of the release before does not read details, so all other nodes also write the status.
+    /// A leader of the previous release does not read details, so all other nodes also write the status.
     async fn show(&self, key: &ResourceKey) {
         if self.consensus.status().is_leader {
             return;
         }
         let Ok(applied) = self.consensus.linearize(READ_TIMEOUT).await else { return };
-        // Only the leader can tell when the secret is no longer missing.
+        // Only the leader can determine when the secret is no longer missing.
         let misses_secret = |contact: &Resource| {
             ContactStatus::new(contact).is_some_and(|status| status.state == ContactState::SecretMissing)
         };
@@ -137,7 +137,7 @@ impl NotificationDispatcher {
             .await
     }
 
-    /// Repeats what still fires if the contact is an Alertmanager, which would otherwise take it for over.
+    /// Resends firing alerts if the contact is an Alertmanager, which would otherwise consider them resolved.
     pub async fn remind(&self, name: &str, message: &Message) -> Result<(), DeliveryError> {
         let state = self.consensus.applied().state;
         match contact(&state, name).and_then(|resource| spec_of::<Contact>(resource)) {
@@ -207,7 +207,7 @@ impl NotificationDispatcher {
         }
     }
 
-    /// Checks without end which secrets this node cannot read, because it may lead one day.
+    /// Keeps checking which secrets this node cannot read, because it may become the leader.
     pub async fn watch_secrets(self: Arc<Self>) {
         let mut applied = self.consensus.watch_applied();
         loop {

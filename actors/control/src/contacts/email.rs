@@ -14,7 +14,7 @@ use crate::resources::{FieldError, Secret};
 const SUBJECT_MAX: usize = 200;
 const RECIPIENTS_MAX: usize = 50;
 
-/// Somebody's mailbox.
+/// Email notifications.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Email {
@@ -23,7 +23,7 @@ pub struct Email {
     /// How the connection is protected.
     #[serde(default)]
     pub tls: TlsMode,
-    /// As whom to log in; absent: nobody logs in.
+    /// The user name for the login. Without it, Starling does not log in.
     #[serde(default)]
     pub username: Option<String>,
     /// The password of `username`.
@@ -39,12 +39,12 @@ pub struct Email {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum TlsMode {
-    /// From its beginning; port 465.
+    /// TLS from the start; port 465.
     #[default]
     Implicit,
-    /// After the server's greeting; port 587. Refused if the server does not offer it.
+    /// TLS after the server's greeting; port 587. Refused if the server does not offer it.
     StartTls,
-    /// Not at all; port 25. Only for servers on the same machine or network.
+    /// No encryption; port 25. Only for servers on the same machine or network.
     None,
 }
 

@@ -23,7 +23,7 @@ pub struct GitHub {
     pub repository: String,
     /// A token that may write the contents of the repository.
     pub token: Secret,
-    /// The type of event that workflows wait for: `starling` unless it is said.
+    /// The event type that triggers the workflows. Default: `starling`.
     #[serde(default)]
     pub event: Option<String>,
     /// Another host than `https://api.github.com`. GitHub Enterprise Server has its API below `/api/v3`.
@@ -52,7 +52,7 @@ impl GitHub {
         format!("/repos/{}/dispatches", self.repository)
     }
 
-    /// GitHub takes at most ten fields beside each other, so the whole message is one of them.
+    /// GitHub takes at most ten top-level fields, so the whole message is one of them.
     pub(super) fn body(&self, message: &Message) -> Value {
         json!({
             "event_type": self.event(),

@@ -13,7 +13,7 @@ use super::message::{Message, shortened};
 
 /// Name of the detail that holds the result.
 pub const LAST_MESSAGE: &str = "last message";
-/// Longest reason. A status has room for more.
+/// Maximum length of a reason. It is below the size limit of a status.
 const WHY_CHARACTERS_MAX: usize = 400;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,7 +29,7 @@ pub enum DeliveryResult {
     SecretMissing,
 }
 
-/// Returns the text for people of a serialized [`DeliveryResult`]. Any other state is returned unchanged.
+/// Returns the display text of a serialized [`DeliveryResult`]. Any other state is returned unchanged.
 pub fn state_text(state: &str) -> &str {
     match state {
         "told" => "delivered",
@@ -43,7 +43,7 @@ pub fn state_text(state: &str) -> &str {
 #[serde(rename_all = "camelCase")]
 pub struct LastDelivery {
     pub state: DeliveryResult,
-    /// Reason why not everybody was told.
+    /// Reason why not everybody was notified.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub why: String,
     /// Revision of the contact's document that the message was sent with.
@@ -85,7 +85,7 @@ impl LastDelivery {
 
     /// Whether the contact works with its current document; `None` if that is not known.
     pub fn verdict(&self, contact: &Resource) -> Option<Result<(), &str>> {
-        // While a cluster is updated, nodes of the release before write their results only into the status.
+        // While a cluster is updated, nodes of the previous release write their results only into the status.
         let is_older = ContactStatus::new(contact)
             .is_some_and(|status| status.last_message.is_none() && status.since != self.after_status);
         match self.state {

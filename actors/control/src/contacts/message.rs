@@ -1,4 +1,4 @@
-//! Messages to people, before they are converted to the form of a contact.
+//! Notification messages, before they are converted to the format of a contact.
 
 use std::collections::BTreeMap;
 
@@ -11,11 +11,11 @@ use starling_domain::WallTime;
 pub enum SubjectState {
     /// The subject needs attention.
     Problem,
-    /// The subject still needs attention, as an earlier message has said.
+    /// The subject still needs attention, as an earlier message has reported.
     StillProblem,
     /// The subject needs no attention any more, or never did.
     Over,
-    /// Nothing is broken, but a person has to make a decision. This opens no incident.
+    /// Nothing is broken, but a user has to make a decision. This opens no incident.
     Notice,
     /// There is no problem: somebody tests the contact.
     Test,
@@ -77,7 +77,7 @@ pub struct Message {
     pub title: String,
     /// Further details; may be empty.
     pub why: String,
-    /// Labels of the subject, for people who sort messages. All messages about one subject have the same
+    /// Labels of the subject, for routing and sorting messages. All messages about one subject have the same
     /// ones.
     pub labels: BTreeMap<&'static str, String>,
     /// Command that shows more.
@@ -87,8 +87,8 @@ pub struct Message {
     pub at: WallTime,
     /// The whole message as JSON, for programs.
     pub details: Value,
-    /// The alerts in the message, if it is about alerts. A contact that was not told of their beginning is
-    /// not told of the end.
+    /// The alerts in the message, if it is about alerts. A contact that was not notified of their beginning
+    /// is not notified of the end.
     pub alerts: Vec<MessageAlert>,
 }
 

@@ -43,9 +43,9 @@ use crate::resources::{FieldError, Kind, Secret, SecretError, Subject, all_of};
 pub enum Contact {
     /// A channel, by an incoming webhook. Mattermost takes the same.
     Slack(Slack),
-    /// Any address that takes JSON by POST, signed as Standard Webhooks say.
+    /// Any URL that accepts JSON by POST. Requests are signed as Standard Webhooks specifies.
     Webhook(Webhook),
-    /// A service, by the Events API v2.
+    /// A PagerDuty service, by the Events API v2.
     PagerDuty(PagerDuty),
     /// Mail, by SMTP.
     Email(Email),

@@ -29,7 +29,7 @@ const RETRY_AFTER_MAX: Duration = Duration::from_hours(1);
 /// A message about one event for one receiver.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Notification {
-    /// The event, and the position of this receiver among all that are told of it.
+    /// The event, and the position of this receiver among all that are notified of it.
     pub id: UnsentNotification,
     /// The URL of a webhook, or [`CONTACT`] and a name.
     pub to: String,
@@ -52,7 +52,7 @@ struct Queue {
     backoff: Backoff,
     wait: Duration,
     is_under_way: bool,
-    /// Number of times that the first notification has arrived without an answer.
+    /// Number of times that the first notification has arrived without a response.
     unanswered: u32,
     /// Mailboxes that the first notification has not reached, although it has reached others.
     missed: UndeliveredMail,
@@ -79,20 +79,20 @@ pub enum SendOutcome {
 }
 
 impl Queue {
-    /// Number of notifications at the front that somebody may have heard of. It is 1 if the first one is
-    /// being sent, has arrived without an answer, or has reached some mailboxes.
+    /// Number of notifications at the front that may have been received. It is 1 if the first one is being
+    /// sent, has arrived without a response, or has reached some mailboxes.
     fn may_be_heard(&self) -> usize {
         usize::from(self.is_under_way || self.unanswered > 0 || self.missed != UndeliveredMail::default())
     }
 
-    /// From this index on, drops alerts that nobody has heard of and whose end is also waiting, because an
+    /// From this index on, drops alerts that were not delivered yet and whose end is also waiting, because an
     /// incident that is opened and resolved at once helps nobody. Returns the number of dropped
     /// notifications.
     fn forget_what_is_over(&mut self, from: usize) -> usize {
         let ends = |notification: &Notification| {
             notification.message.condition == SubjectState::Over && !notification.message.alerts.is_empty()
         };
-        // Reminders do not count as a beginning, because their receivers have heard of the real one.
+        // Reminders do not count as a beginning, because their receivers have received the real one.
         let begun = self.notifications.iter().skip(from).map(|(notification, _)| &notification.message);
         let begun: Vec<&String> =
             begun.filter(|told| told.condition == SubjectState::Problem).map(|told| &told.about).collect();

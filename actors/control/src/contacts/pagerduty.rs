@@ -13,7 +13,7 @@ const HOST: &str = "https://events.pagerduty.com";
 const SUMMARY_MAX: usize = 1_024;
 const DEDUP_KEY_MAX: usize = 255;
 
-/// A service of PagerDuty.
+/// A PagerDuty service.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct PagerDuty {

@@ -1,4 +1,4 @@
-//! Signs webhooks as standardwebhooks.com specifies, so that a receiver can tell who calls.
+//! Signs webhooks as standardwebhooks.com specifies, so that a receiver can verify the sender.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -14,7 +14,7 @@ use crate::resources::Secret;
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Webhook {
-    /// Where to.
+    /// The URL to post to.
     pub url: Address,
     /// The secret of both sides: `whsec_` and base64, or any text. Without it, messages are not signed.
     #[serde(default)]

@@ -1,4 +1,4 @@
-//! Converts messages to the form of Slack's incoming webhooks.
+//! Converts messages to the format of Slack's incoming webhooks.
 
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -16,7 +16,7 @@ const FIELDS_MAX: usize = 10;
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Slack {
-    /// The address of the incoming webhook: a secret, as whoever knows it may post.
+    /// The URL of the incoming webhook. It is a secret, because anyone who knows it can post.
     pub url: Secret,
 }
 

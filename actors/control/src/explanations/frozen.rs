@@ -1,6 +1,5 @@
-//! The backgrounds of versions, as the log knows them: each version has a detail of its model's `Factors`, with the
-//! digest of a file that every node keeps. The rows themselves never enter the log, so that they can be forgotten.
-//! Pure.
+//! Tracks the background data of versions in the Raft log. Each version has a detail in its model's `Factors`, with
+//! the digest of a file that every node keeps. The rows never enter the log, so that they can be erased. Pure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,7 +42,7 @@ impl StoredBackground {
     }
 }
 
-/// The background of a version; `None` if it is still to be frozen.
+/// The background of a version; `None` if it has not been sampled yet.
 pub fn of_version(declared: &Resource, version: &Version) -> Option<StoredBackground> {
     let frozen = StoredBackground::from_detail(declared.details.get(version.label.as_str())?)?;
     (frozen.ordinal == version.ordinal.get()).then_some(frozen)
@@ -74,7 +73,7 @@ pub fn obsolete(declared: &Resource, model: Option<&Model>) -> Vec<DetailUpdate>
         .collect()
 }
 
-/// The update that takes a version's background away, so that another one is frozen.
+/// The update that removes a version's background data, so that a new sample is taken.
 pub fn removal(declared: &Resource, version: &Version) -> Option<DetailUpdate> {
     let (about, detail) = declared.details.get_key_value(version.label.as_str())?;
     update(declared, Arc::clone(about), Arc::clone(&detail.text), true)
@@ -117,7 +116,7 @@ mod tests {
             let version = cluster.register("churn");
             cluster.ready("churn", version);
         }
-        // It is not ready yet.
+        // This version is not ready yet.
         cluster.register("churn");
         let key = ResourceKey { kind: "Factors".parse().unwrap(), name: "churn".parse().unwrap() };
         let document = "{}".into();

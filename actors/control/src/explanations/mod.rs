@@ -1,4 +1,4 @@
-//! `kind: Factors`: which inputs moved an answer. The resource is called like its model.
+//! `kind: Factors`: explains predictions with SHAP values. The resource has the name of its model.
 //!
 //! ```text
 //! SQL on the inference log ──► background of each version, on every node ──► serving computes the factors
@@ -23,14 +23,14 @@ pub const FACTORS_SINCE: FeatureLevel = FeatureLevel::new(10);
 const TARGET_SINCE: FeatureLevel = FeatureLevel::new(13);
 pub const TOP_MAX: u32 = 100;
 
-/// How answers of a model are explained. It is called like the model.
+/// How the predictions of a model are explained. The resource has the name of its model.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Factors {
-    /// How many factors an answer names at most, the strongest first.
+    /// The maximum number of SHAP values for a prediction, the largest first.
     #[serde(default = "usual_top")]
     pub top: u32,
-    /// The recorded cases that each answer is compared with, such as
+    /// A query for the background data that each prediction is compared with, such as
     /// `SELECT * FROM churn WHERE outputs.score < 0.5`.
     pub background: String,
     /// Inputs that count as one factor, by its name, such as `address: [zip, city]`.
@@ -79,7 +79,7 @@ impl Factors {
         FactorOptions { output, class, direction: self.direction.unwrap_or_default(), groups }
     }
 
-    /// Says which member of a group is no input of a model, nor an element of one, such as `x[3]`.
+    /// Reports a group member that is neither an input of the model nor an element of one, such as `x[3]`.
     pub fn unknown_member(&self, inputs: &[&str]) -> Option<String> {
         let is_known = |member: &str| {
             let element = member.strip_suffix(']').and_then(|element| element.rsplit_once('['));

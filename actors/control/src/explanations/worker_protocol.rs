@@ -1,5 +1,5 @@
-//! The task for the process that explains recorded answers, and its reply. The process loads the model
-//! itself, so it can also explain answers of versions that no node serves any more.
+//! The task for the process that explains logged predictions, and its reply. The process loads the model
+//! itself, so it can also explain predictions of versions that no node serves any more.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Tells which decisions of another node are too old to be rewarded. The log gives a bound: a decision that
-//! was credited at some time had been made by then. Pure.
+//! Determines which decisions of another node are too old to be rewarded. The log gives a bound: a decision
+//! that was credited at some time had been made by then. Pure.
 
 use starling_domain::LogTime;
 use starling_domain::decision::DecisionNumber;

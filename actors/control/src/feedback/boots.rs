@@ -1,5 +1,5 @@
-//! Tells which decisions this node can have made, and which are too old to be rewarded. Marks hold the number
-//! of decisions at a given log time. A life is the time from one start of the node to the next.
+//! Determines which decisions this node can have made, and which are too old to be rewarded. Marks hold the
+//! number of decisions at a given log time. A boot is the time from one start of the node to the next.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,19 +35,19 @@ pub enum Age {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Boots {
-    /// Rewards of earlier lives are not known.
+    /// Rewards of earlier boots are not known.
     first: u32,
     current: u32,
     horizon: Duration,
     lives: BTreeMap<u32, BootRecord>,
-    /// First life from which on deltas name the credited decisions.
+    /// First boot since which deltas name the credited decisions.
     named_since: u32,
-    /// First life from which on every count of requests has a mark.
+    /// First boot since which every count of requests has a mark.
     marked_since: u32,
 }
 
 impl Boots {
-    /// Begins the life with number `current`. `stored` is `None` at the first start with feedback.
+    /// Begins the boot with number `current`. `stored` is `None` at the first start with feedback.
     pub(super) fn open(current: u32, horizon: Duration, stored: Option<StoredBoots>) -> Self {
         let stored = stored.unwrap_or_else(|| StoredBoots { first: current, ..StoredBoots::default() });
         let [named_since, marked_since] =
@@ -84,12 +84,12 @@ impl Boots {
         DecisionNumber { boot: self.named_since.saturating_sub(1), sequence: u64::MAX }
     }
 
-    /// Whether the life of this decision is over, and its marks tell which requests it has counted.
+    /// Whether the boot of this decision is over, and its marks show which requests it has counted.
     pub fn has_all_marks_for(&self, decision: DecisionNumber) -> bool {
         (self.marked_since..self.current).contains(&decision.boot)
     }
 
-    /// Notes that this life has made `decided` decisions by now. Returns true if the new state should be
+    /// Notes that this boot has made `decided` decisions by now. Returns true if the new state should be
     /// written to disk.
     pub fn mark(&mut self, now: LogTime, decided: u64) -> bool {
         let every = (self.horizon / MARKS_PER_HORIZON).as_micros() as u64;
@@ -110,13 +110,14 @@ impl Boots {
         is_first || has_changed
     }
 
-    /// Called when this life makes no more decisions.
+    /// Called when this boot makes no more decisions.
     pub fn end(&mut self, now: LogTime, decided: u64) {
         self.mark(now, decided);
         self.lives.entry(self.current).or_default().has_ended = true;
     }
 
-    /// Tells whether a decision may be rewarded. `decided` is the number of decisions in the current life.
+    /// Determines whether a decision may be rewarded. `decided` is the number of decisions in the current
+    /// boot.
     pub fn age(&self, now: LogTime, decided: u64, decision: DecisionNumber) -> Age {
         let DecisionNumber { boot, sequence } = decision;
         if boot == 0 || sequence == 0 || boot > self.current {
@@ -144,12 +145,12 @@ impl Boots {
         Age::Young
     }
 
-    /// Returns the last decision of each life that is too old by now, if there is one. Drops everything that
+    /// Returns the last decision of each boot that is too old by now, if there is one. Drops everything that
     /// is needed only for earlier decisions.
     pub fn forget(&mut self, now: LogTime) -> Vec<(u32, u64)> {
         let oldest = self.oldest(now);
         let mut forgotten = Vec::new();
-        // When a life began, all decisions of earlier lives had been made.
+        // When a boot started, all decisions of earlier boots had been made.
         let began_long_ago = |life: &BootRecord| life.began.is_some_and(|started| started <= oldest);
         let newest_old = self.lives.iter().rev().find(|(_, life)| began_long_ago(life));
         if let Some(first) = newest_old.map(|(boot, _)| *boot).filter(|boot| *boot > self.first) {
@@ -267,7 +268,7 @@ mod tests {
         assert_eq!(boots.age(day(40), 60, number(2, 50)), Age::Young);
         assert_eq!(boots.forget(day(45)), [(1, 200)]);
         assert_eq!(boots.forget(day(50)), [(1, u64::MAX - 1), (2, 50)]);
-        // The decisions that the first life may have made after its last mark are too late as well.
+        // The decisions that the first boot may have made after its last mark are too late as well.
         assert!(matches!(boots.age(day(50), 60, number(1, 201)), Age::Late(_)));
         assert_eq!(boots.age(day(50), 60, number(2, 51)), Age::Young);
     }

@@ -20,7 +20,7 @@ use super::replicated::{
 };
 use super::state_ledger::StateLedger;
 
-/// Longest time for which a view is reused. Rewards are told apart by the second at most.
+/// Longest time for which a view is reused. Rewards need a time resolution of one second at most.
 const VIEW_AGE_MAX_US: u64 = 100_000;
 /// Most events in one page of the history; large events make it shorter. Pages are long because each one has
 /// to search for its beginning.
@@ -31,7 +31,7 @@ const HISTORY_PATIENCE: Duration = Duration::from_secs(10);
 pub struct ConsensusLog {
     consensus: Consensus,
     events: EventReader,
-    /// The last view, kept because many rewards are judged by the same state.
+    /// The last view, kept because many rewards are evaluated against the same state.
     view: Mutex<Option<FeedbackView>>,
 }
 

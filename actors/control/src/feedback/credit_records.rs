@@ -21,7 +21,7 @@ pub(super) struct FollowedCredits {
     pub(super) at: u64,
 }
 
-/// From this record on, this node answers for a removed one.
+/// From this record on, this node handles the feedback of a removed node.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Takeover {
     #[prost(uint64, tag = "1")]
@@ -57,7 +57,7 @@ pub(super) struct StoredCredits {
     pub(super) marks: Vec<StoredMark>,
 }
 
-/// Decisions of one life of a node. Each run is stored as its first and its last number.
+/// Decisions of one boot of a node. Each run is stored as its first and its last number.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct StoredRuns {
     #[prost(uint32, tag = "1")]
@@ -82,7 +82,7 @@ pub(super) struct StoredAccount {
     pub(super) told: Option<StoredNumber>,
     #[prost(message, optional, tag = "4")]
     pub(super) unknown_until: Option<StoredNumber>,
-    /// Log time in microseconds from which on this node answers for `home`; absent if it does not.
+    /// Log time in microseconds at which this node took over from `home`; absent if it has not.
     #[prost(uint64, optional, tag = "5")]
     pub(super) since: Option<u64>,
     /// The oldest first. Empty for this node, whose marks are in the checkpoint itself.

@@ -1,5 +1,5 @@
-//! Decisions of one node that a delta credits. The log names them so that another node can answer for them
-//! after this one was removed. Pure.
+//! Decisions of one node that a delta credits. The log names them so that another node can handle their
+//! feedback after this one was removed. Pure.
 
 use std::collections::BTreeMap;
 

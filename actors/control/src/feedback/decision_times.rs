@@ -55,7 +55,7 @@ impl DecisionTimes {
         if next.until.boot == decision.boot {
             return Some(next.since);
         }
-        // The life of the decision may have ended before another mark.
+        // The boot of the decision may have ended before another mark.
         let last = self.marks.get(place.checked_sub(1)?)?;
         Some(if last.until.boot == decision.boot { last.since } else { next.since })
     }

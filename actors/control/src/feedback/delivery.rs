@@ -1,5 +1,5 @@
-//! Delivers the feedback in the outbox to the node that made the decisions, or to the one that answers for
-//! it, as soon as that node can be reached.
+//! Delivers the feedback in the outbox to the node that made the decisions, or to its successor, as soon as
+//! that node can be reached.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

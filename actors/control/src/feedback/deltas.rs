@@ -1,4 +1,4 @@
-//! Sums up rewards for the log. Pure.
+//! Sums rewards into deltas: the batches in which they are written to the Raft log. Pure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,17 +22,17 @@ pub struct DeltaCell {
     /// Log entry at which this run of the rollout started.
     pub started_at: LogIndex,
     pub arm: Ordinal,
-    /// Epoch of the decision, or one that stands for it.
+    /// The decision's route revision, or an equivalent one.
     pub epoch: Epoch,
     /// Slice of log time that the reward belongs to.
     pub slice: u32,
-    /// Hash of the unit; 0 if units are not told apart.
+    /// Hash of the unit; 0 if units are not distinguished.
     pub cluster: u8,
     /// Number of the metric in the rollout's plan.
     pub metric: u8,
 }
 
-/// Totals of one cell. They are negative if more was taken back than credited.
+/// Totals of one cell. They are negative if more was retracted than credited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Sums {
     pub count: i64,
@@ -55,12 +55,12 @@ pub struct Delta {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sign {
     Credit,
-    /// The reward was credited and is taken back, or must never count.
+    /// The reward was credited and is retracted, or must never count.
     TakeBack,
 }
 
 impl Delta {
-    /// Adds or takes back one reward, given in units of 2⁻²⁴.
+    /// Adds or retracts one reward, given in units of 2⁻²⁴.
     pub fn add(&mut self, cell: DeltaCell, units: i64, sign: Sign) {
         let sums = self.cells.entry(cell).or_default();
         let units = i128::from(units);
@@ -90,8 +90,8 @@ impl Delta {
         self.credited_of(home).times.push(mark);
     }
 
-    /// Returns what the delta says about the decisions of `home`. A new entry goes into the log even if it
-    /// stays empty.
+    /// Returns the delta's entry for the decisions of `home`. A new entry goes into the log even if it stays
+    /// empty.
     pub fn credited_of(&mut self, home: NodeId) -> &mut CreditedDecisions {
         self.credited.entry(home).or_default()
     }
@@ -137,8 +137,8 @@ impl Delta {
     }
 }
 
-/// Returns the hash of the unit that the feedback names. Without a unit, hashes the bucket that drew the arm:
-/// all requests with the same key have the same bucket, and a request without a key has a random one.
+/// Returns the hash of the unit that the feedback names. Without a unit, hashes the bucket that selected the
+/// arm: all requests with the same key have the same bucket, and a request without a key has a random one.
 pub fn cluster_of(feedback: &Feedback) -> u8 {
     let decision = &feedback.decision;
     let hash = match (&feedback.unit, decision.arm) {

@@ -1,5 +1,5 @@
-//! A home follows the credits of other nodes' decisions in the log, so that it can answer for these nodes
-//! after they were removed.
+//! Tracks the credits of other nodes' decisions in the Raft log, so that this node can handle their feedback
+//! after they are removed.
 
 use std::collections::BTreeSet;
 
@@ -19,12 +19,12 @@ pub struct FollowedNodes {
     /// All credits before this log entry have been read.
     pub until: LogIndex,
     pub nodes: BTreeSet<NodeId>,
-    /// Removed nodes that this one answers for.
+    /// Removed nodes that this one has taken over from.
     pub answered: BTreeSet<NodeId>,
 }
 
 impl<D: FileStore> RewardJournal<D> {
-    /// Whether this node judges feedback about the decisions of `node`.
+    /// Whether this node evaluates feedback about the decisions of `node`.
     pub fn answers_for(&self, node: NodeId) -> bool {
         self.journal_state.answers_for(node)
     }
@@ -56,8 +56,8 @@ impl<D: FileStore> RewardJournal<D> {
         self.write(Content::HeardUntil(until.get()))
     }
 
-    /// Begins to answer for a removed node, after all its credits were read. According to the replicated
-    /// state, no decision after `newest` has been credited.
+    /// Takes over from a removed node, after all its credits were read. According to the replicated state, no
+    /// decision after `newest` has been credited.
     pub fn take_over(
         &mut self,
         node: NodeId,

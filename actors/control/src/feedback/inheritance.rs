@@ -22,7 +22,7 @@ pub(super) struct InheritedAccount {
     unknown_until: DecisionNumber,
     /// All earlier credits were read.
     pub(super) is_followed: bool,
-    /// Log time from which on this node answers for the decisions; `None` if it does not.
+    /// Log time at which this node took over the decisions; `None` if it has not.
     pub(super) since: Option<LogTime>,
 }
 
@@ -77,8 +77,7 @@ impl InheritedAccount {
         self.ages.mark(self.account.newest, at);
     }
 
-    /// Begins to answer for the decisions. `newest` is the last credited decision according to the replicated
-    /// state.
+    /// Takes over the decisions. `newest` is the last credited decision according to the replicated state.
     pub(super) fn take_over(&mut self, newest: DecisionNumber, since: LogTime) {
         self.should_know_until(newest);
         self.account.told = self.account.newest;
@@ -94,8 +93,8 @@ impl InheritedAccount {
         }
     }
 
-    /// Tells whether a decision may be rewarded. `reward_state` is the known state of its reward. It is not known
-    /// how many decisions the removed node had made, so any plausible number is accepted.
+    /// Determines whether a decision may be rewarded. `reward_state` is the known state of its reward. It is not
+    /// known how many decisions the removed node had made, so any plausible number is accepted.
     pub(super) fn age(
         &self,
         now: LogTime,

@@ -1,5 +1,5 @@
-//! Takes feedback: judges it if this node made the decision, else sends it to the node that did, or keeps it
-//! until that node can be reached.
+//! Receives feedback. If this node made the decision, it evaluates the feedback. Otherwise it forwards it to
+//! the node that did (the decision's home), or stores it until that node is reachable.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use super::store::RewardStore;
 const CARRY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest wait until this node has caught up with the log. After that, feedback is kept for later.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-/// A node that did not answer is not asked again for this long.
+/// A node that did not respond is not called again for this long.
 const SILENCE: Duration = Duration::from_secs(1);
 
 pub(super) struct Intake {
@@ -43,7 +43,7 @@ struct Share {
 }
 
 impl Intake {
-    /// Returns one answer per item, in order. Items that could not be parsed already have their answer. After
+    /// Returns one result per item, in order. Items that could not be parsed already have their result. After
     /// an error, some items may have been taken, and all may be sent again. With `wait_counted`, waits until
     /// the credited rewards are committed, or until the deadline.
     pub(super) async fn record(
@@ -117,9 +117,9 @@ impl Intake {
         }
     }
 
-    /// Judges feedback about decisions that this node answers for. Returns [`FeedbackError::Behind`] if this
-    /// node has not yet applied the state that the decisions were made by, or has not yet taken over from a
-    /// removed node.
+    /// Evaluates feedback about decisions that this node is responsible for. Returns
+    /// [`FeedbackError::Behind`] if this node has not yet applied the state that the decisions were made by,
+    /// or has not yet taken over from a removed node.
     pub(super) async fn record_local(
         &self,
         items: Vec<Feedback>,
@@ -229,7 +229,7 @@ impl Intake {
         silent.insert(judge, Instant::now());
     }
 
-    /// Whether this node judges all items. The sender may know of a removal that this node has not applied
+    /// Whether this node evaluates all items. The sender may know of a removal that this node has not applied
     /// yet.
     pub(super) async fn judges(&self, items: &[Feedback]) -> bool {
         let all_here =
@@ -238,7 +238,7 @@ impl Intake {
     }
 }
 
-/// Reason why feedback about the decisions of a removed node is not judged.
+/// Reason why feedback about the decisions of a removed node is not evaluated.
 pub(super) fn removed_reason(home: NodeId) -> String {
     format!("node {home}, which decided, left the cluster before another could answer for it")
 }

@@ -1,4 +1,4 @@
-//! One piece of feedback, and the answer to it.
+//! A feedback item and its result.
 
 use starling_domain::MetricName;
 use starling_domain::decision::Decision;
@@ -12,12 +12,12 @@ pub const ITEMS_MAX: usize = 10_000;
 #[derive(Debug, Clone, PartialEq)]
 pub struct Feedback {
     pub decision: Decision,
-    /// `None` for the metric that decides.
+    /// `None` for the primary metric.
     pub metric: Option<MetricName>,
     pub said: RewardInput,
     /// The unit whose behaviour was observed, if it is not the routing key.
     pub unit: Option<String>,
-    /// Takes the decision's reward back.
+    /// Retracts the decision's reward.
     pub retract: bool,
     /// When the outcome became known, according to the sender; microseconds since 1970.
     pub observed_unix_micros: Option<u64>,
@@ -41,7 +41,7 @@ pub enum RewardInput {
 pub enum Disposition {
     /// The reward was credited and is on the home's disk.
     Recorded,
-    /// The feedback is in the outbox; the home judges it later.
+    /// The feedback is in the outbox; the home evaluates it later.
     Stored,
     /// The decision already has its reward.
     Duplicate,
@@ -55,7 +55,7 @@ pub enum Disposition {
     OutOfRange,
     /// The feedback was kept, but there was no such decision, or it has not returned the item.
     Unknown,
-    /// The feedback is wrong for any rollout.
+    /// The feedback is invalid for any rollout.
     Invalid,
 }
 
@@ -91,7 +91,7 @@ impl Disposition {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Receipt {
     pub verdict: Disposition,
-    /// Empty if the verdict says everything.
+    /// Empty if the verdict needs no explanation.
     pub reason: String,
     /// The reward was committed by a majority, so it survives the loss of the home.
     pub counted: bool,

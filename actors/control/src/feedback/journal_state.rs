@@ -27,7 +27,7 @@ pub(super) struct JournalState {
     /// This node.
     home: NodeId,
     pub(super) own: RewardAccount,
-    /// Removed nodes that this one answers for, and nodes that it may have to answer for.
+    /// Removed nodes that this one has taken over from, and nodes that it may have to take over from.
     pub(super) inherited: BTreeMap<NodeId, InheritedAccount>,
     /// All credits of other nodes before this log entry are included.
     heard_until: LogIndex,
@@ -115,14 +115,14 @@ impl JournalState {
     pub(super) fn save(&mut self, disk: &mut impl FileStore) -> io::Result<()> {
         self.own.rewarded.save(disk)?;
         for inheritance in self.inherited.values_mut() {
-            // There may be many of these nodes, and most are rarely asked for, so their bitmaps leave memory.
+            // There may be many of these nodes, and most are rarely queried, so their bitmaps leave memory.
             inheritance.account.rewarded.save(disk)?;
             inheritance.account.rewarded.evict_saved();
         }
         Ok(())
     }
 
-    /// Whether this node judges feedback about the decisions of `home`.
+    /// Whether this node evaluates feedback about the decisions of `home`.
     pub(super) fn answers_for(&self, home: NodeId) -> bool {
         home == self.home || self.inherited.get(&home).is_some_and(|inheritance| inheritance.since.is_some())
     }
@@ -239,7 +239,7 @@ impl JournalState {
         while self.sealed.front().is_some_and(|first| first.number <= number) {
             self.sealed.pop_front();
         }
-        // Only a home that has lost its files, or their newest state, is told of numbers that it did not give.
+        // Only a home that has lost its files, or their newest state, receives numbers that it did not assign.
         self.next_delta = self.next_delta.max(number + 1);
     }
 

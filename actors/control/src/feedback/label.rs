@@ -1,4 +1,5 @@
-//! Labels that only the inference log stores. No experiment counts them, so they need no judge and are never late.
+//! Labels that only the inference log stores. No experiment counts them, so they need no evaluation and are never
+//! late.
 
 use starling_domain::decision::Decision;
 use starling_domain::{FeatureLevel, NodeId};
@@ -20,7 +21,7 @@ pub struct Label {
     pub request: RequestRef,
     /// Position of the row in its request; `None` for all rows.
     pub row: Option<u32>,
-    /// In place of the row, the id of an item that a ranked request has returned.
+    /// Instead of the row, the id of an item that a ranked request has returned.
     pub item: Option<String>,
     /// [`RewardInput::Nothing`] retracts the label.
     pub said: RewardInput,
@@ -50,7 +51,7 @@ pub enum ParsedFeedback {
 }
 
 impl ParsedFeedback {
-    /// Returns an answer with the reason if the message is not valid.
+    /// Returns a receipt with the reason if the message is not valid.
     pub fn from_wire(mut item: FeedbackItem) -> Result<Self, Receipt> {
         let is_of_batch =
             || item.decision.parse::<Decision>().is_ok_and(|decision| decision.node == BATCH_NODE);

@@ -14,8 +14,8 @@ use super::item::RewardInput;
 
 pub trait ArmLookup: Send + Sync {
     /// Returns the arm that gets a decision's reward, with the rule for rewards. `metric` is `None` for the
-    /// metric that decides. `counted` is the last time before the decision at which its arm was counted, if
-    /// that is known.
+    /// primary metric. `counted` is the last time before the decision at which its arm was counted, if that
+    /// is known.
     fn credit_to(
         &self,
         decision: &Decision,
@@ -23,8 +23,8 @@ pub trait ArmLookup: Send + Sync {
         counted: Option<LogTime>,
     ) -> Result<Credit, NoCredit>;
 
-    /// Returns the arms whose answers are counted, because decisions without a reward count in their rollout.
-    /// `since` is the time of the last count.
+    /// Returns the arms whose predictions are counted, because decisions without a reward count in their
+    /// rollout. `since` is the time of the last count.
     fn counted_arms(&self, since: LogTime) -> Vec<CountedArm>;
 
     /// The cell in which an A/B test with `missing` counts these requests.
@@ -43,7 +43,7 @@ pub struct CountedArm {
     pub arm: Ordinal,
     /// Newest epoch of the rollout.
     pub epoch: Epoch,
-    /// Slice of log time that the answers since the last count belong to.
+    /// Slice of log time that the predictions since the last count belong to.
     pub slice: u32,
 }
 
@@ -54,13 +54,13 @@ pub struct Credit {
     /// Log entry at which this run of the rollout started.
     pub started_at: LogIndex,
     pub arm: Ordinal,
-    /// Epoch of the decision, or one that stands for it.
+    /// The decision's route revision, or an equivalent one.
     pub epoch: Epoch,
     /// Slice of log time that the reward belongs to.
     pub slice: u32,
     /// Number of the metric in the rollout's plan.
     pub metric: u8,
-    /// Whether units are told apart.
+    /// Whether units are distinguished.
     pub clustered: bool,
     /// Set in an A/B test with `missing`: from then on the request counts as one without a reward. Its unit is then that
     /// of its draw.
@@ -96,7 +96,7 @@ pub struct RewardRule {
 /// Reason why feedback contains no reward.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NoReward {
-    /// The feedback is wrong for any rollout.
+    /// The feedback is invalid for any rollout.
     #[error("{0}")]
     Invalid(String),
     /// This rollout does not accept the reward.

@@ -1,6 +1,6 @@
-//! Feedback: outcomes that become known after predictions are credited to the arms that made them. Each
-//! decision is credited once, however often its feedback is sent, to whichever nodes, and whichever node dies
-//! in between.
+//! Feedback: outcomes that become known after predictions are credited to the arms that made them. A
+//! *decision* is one routed prediction request, and its *home* is the node that made it. Each decision is
+//! credited once, however often its feedback is sent, to whichever nodes, and whichever node dies in between.
 //!
 //! ```text
 //! intake → store (one thread: journal, bitmaps, sums) → sender → log
@@ -106,15 +106,15 @@ pub struct FeedbackConfig {
 /// are then duplicates.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum FeedbackError {
-    /// The request as a whole is wrong.
+    /// The request as a whole is invalid.
     #[error("{0}")]
     InvalidArgument(String),
-    /// There is no room for more feedback.
+    /// There is no capacity for more feedback.
     #[error("{text}")]
     Overloaded {
-        /// Says what is full.
+        /// Names the store or queue that is full.
         text: String,
-        /// Time after which there may be room again.
+        /// Time after which there may be capacity again.
         retry_after: Duration,
     },
     /// Feedback cannot be kept on this node.
@@ -211,8 +211,8 @@ impl FeedbackHandle {
         Ok(Self { intake, sender, tasks: Arc::new(tasks) })
     }
 
-    /// Takes feedback about the decisions of any node. Returns one answer per item, in order; items that
-    /// could not be parsed already have their answer. With `wait_counted`, waits until the credited rewards
+    /// Takes feedback about the decisions of any node. Returns one result per item, in order; items that
+    /// could not be parsed already have their result. With `wait_counted`, waits until the credited rewards
     /// are committed, or until the deadline. If the call is cancelled, feedback that was taken stays taken.
     pub async fn record(
         &self,

@@ -1,6 +1,6 @@
-//! Feedback that waits for the home of its decisions. Each home has a lane of segments, and all lanes
-//! together have a size limit. After a restart, delivered feedback is delivered again; the home counts it
-//! once.
+//! Stores feedback until the node that made its decisions (their home) is reachable. Each home has a queue of
+//! segment files, and all queues share a size limit. After a restart, delivered feedback is delivered again;
+//! the home counts it once.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -16,7 +16,7 @@ use super::segments::{Position, SegmentError, Segments, record_bytes};
 const LANE: &str = "for-";
 const SEGMENT_BYTES_MAX: u64 = 4 << 20;
 
-/// The outbox has no room for more feedback.
+/// The outbox has no capacity for more feedback.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{bytes} bytes of feedback wait for nodes that cannot be reached, and {bytes_max} may \
@@ -68,7 +68,7 @@ impl<D: FileStore> FeedbackOutbox<D> {
         waiting.map(|(home, _)| *home).collect()
     }
 
-    /// Size of all lanes.
+    /// Size of all queues.
     pub fn bytes(&self) -> u64 {
         self.lanes.values().map(|lane| lane.segments.bytes()).sum()
     }
@@ -122,8 +122,8 @@ impl<D: FileStore> FeedbackOutbox<D> {
         Ok((parcel.until > lane.delivered).then_some(parcel))
     }
 
-    /// Erases items, and returns their number. Zeros take their place, which are no item, so that the positions of
-    /// a delivery under way stay valid.
+    /// Erases items, and returns their number. They are overwritten with zeros, which readers skip, so that the
+    /// positions of a delivery under way stay valid.
     pub fn erase(&mut self, is_unwanted: impl Fn(&Feedback) -> bool) -> Result<u64, SegmentError> {
         self.sync()?;
         let blank = |record: &[u8]| {

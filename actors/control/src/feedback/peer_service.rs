@@ -1,4 +1,4 @@
-//! Both sides of the calls that bring feedback from the node that received it to the node that judges it.
+//! Both sides of the calls that bring feedback from the node that received it to the node that evaluates it.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ use super::replicated::FeedbackForwarder;
 use super::wire::{answer_from_wire, answer_to_wire, from_wire, to_wire};
 use crate::peer_health::while_healthy;
 
-/// Enough for [`ITEMS_MAX`] items with the longest words.
+/// Enough for [`ITEMS_MAX`] items with the longest labels and units.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// Used if the caller sets no timeout.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
@@ -132,7 +132,7 @@ impl FeedbackForwarder for PeerForwarder {
             wait_counted,
             timeout_us: starling_timing::as_micros(timeout),
         };
-        // A caller that waits until its rewards are committed also gets an answer at the deadline, so the
+        // A caller that waits until its rewards are committed also gets a response at the deadline, so the
         // call may take a little longer.
         let call = tokio::time::timeout(timeout + Duration::from_millis(500), client.record_here(request));
         let answer = while_healthy(&self.peers, judge, Box::pin(call)).await?;

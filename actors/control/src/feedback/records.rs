@@ -30,7 +30,7 @@ pub(super) enum Content {
     /// The log has confirmed all deltas up to this number.
     #[prost(uint64, tag = "3")]
     Committed(u64),
-    /// Answers of arms since their last count.
+    /// Predictions of each arm since the last count.
     #[prost(message, tag = "4")]
     Counted(ArmCounts),
     /// Credits that the log gave to the decisions of another node.
@@ -39,12 +39,12 @@ pub(super) enum Content {
     /// All credits before this log entry are included, for every known node.
     #[prost(uint64, tag = "6")]
     HeardUntil(u64),
-    /// This node answers for a removed one from now on.
+    /// From this record on, this node handles the feedback of a removed node.
     #[prost(message, tag = "7")]
     Succeeded(Takeover),
 }
 
-/// Number of answers by arm, and the last decision that is included.
+/// Number of predictions by arm, and the last decision that is included.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct ArmCounts {
     #[prost(message, optional, tag = "1")]
@@ -110,20 +110,20 @@ pub(super) struct StoredFeedback {
     pub(super) verdict: u32,
     #[prost(message, optional, tag = "17")]
     pub(super) credit: Option<CreditedCell>,
-    /// Absent for the metric that decides.
+    /// Absent for the primary metric.
     #[prost(string, optional, tag = "18")]
     pub(super) metric: Option<String>,
-    /// The version that a rollout drew; 0 if the id of the decision does not contain it.
+    /// The version that a rollout assigned; 0 if the id of the decision does not contain it.
     #[prost(uint64, tag = "19")]
     pub(super) drawn_version: u64,
-    /// Log time of the draw, in milliseconds.
+    /// Log time of the assignment, in milliseconds.
     #[prost(uint64, tag = "20")]
     pub(super) drawn_at: u64,
     #[prost(fixed32, optional, tag = "21")]
     pub(super) item: Option<u32>,
 }
 
-/// The cell that a reward was credited to or taken back from.
+/// The cell that a reward was credited to or retracted from.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct CreditedCell {
     #[prost(string, tag = "1")]
@@ -175,7 +175,7 @@ pub(super) struct Checkpoint {
     pub(super) rolls: Vec<Roll>,
 }
 
-/// All earlier segments of the two lanes were written before this log time, in microseconds.
+/// All earlier segments of the two segment logs were written before this log time, in microseconds.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(super) struct Roll {
     #[prost(uint64, tag = "1")]
@@ -224,18 +224,18 @@ pub(super) struct StoredCell {
     pub(super) squares: Vec<u8>,
 }
 
-/// The decisions of each life of this node. A life is the time from one start to the next.
+/// The decisions of each boot of this node. A boot is the time from one start to the next.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct StoredBoots {
-    /// Rewards of earlier lives are not known.
+    /// Rewards of earlier boots are not known.
     #[prost(uint32, tag = "1")]
     pub(super) first: u32,
     #[prost(message, repeated, tag = "2")]
     pub(super) lives: Vec<StoredLife>,
-    /// First life from which on deltas name the credited decisions; 0 if they did not when this was written.
+    /// First boot since which deltas name the credited decisions; 0 if they did not when this was written.
     #[prost(uint32, tag = "3")]
     pub(super) named_since: u32,
-    /// First life from which on every count of requests has a mark; 0 if they had none when this was written.
+    /// First boot since which every count of requests has a mark; 0 if they had none when this was written.
     #[prost(uint32, tag = "4")]
     pub(super) marked_since: u32,
 }
@@ -298,7 +298,8 @@ impl StoredFeedback {
         }
     }
 
-    /// Leaves out what the sender has said. Once feedback is judged, only its decision and its credit are needed.
+    /// Leaves out the values that were sent. Once feedback is evaluated, only its decision and its credit are
+    /// needed.
     pub(super) fn without_values(self) -> Self {
         Self {
             number: None,

@@ -21,21 +21,20 @@ pub struct FeedbackView {
     pub applied: LogIndex,
 }
 
-/// The node that judges feedback about the decisions of another one.
+/// The node that evaluates feedback about the decisions of another one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DecisionOwner {
-    /// This node made the decisions, or answers for the node that did.
+    /// This node made the decisions, or has taken over from the node that did.
     Here,
-    /// Another node made the decisions, or answers for the node that did.
+    /// Another node made the decisions, or has taken over from the node that did.
     At(NodeId),
-    /// No node judges the feedback, because the home left the cluster before another node could answer for
-    /// it.
+    /// No node evaluates the feedback, because the home left the cluster before another node could take over.
     Gone,
     /// No such node is known here, neither now nor earlier.
     Stranger,
 }
 
-/// A removed node that this one answers for.
+/// A removed node that this one has taken over from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Predecessor {
     pub node: NodeId,
@@ -78,15 +77,16 @@ pub trait ReplicatedLog: Send + Sync + 'static {
     fn view(&self) -> FeedbackView;
     /// Number of this node's last delta that has been applied here.
     fn confirmed(&self) -> u64;
-    /// Finds the node that judges feedback about the decisions of `node`, according to the applied state.
+    /// Finds the node that evaluates feedback about the decisions of `node`, according to the applied state.
     fn judge_of(&self, node: NodeId) -> DecisionOwner;
-    /// Whether a stranger may have been a member that the state has forgotten, or that a restored backup did not know.
+    /// Whether an unknown node may have been a member that the state has forgotten, or that a restored backup did not
+    /// know.
     fn may_have_been_member(&self, _node: NodeId) -> bool {
         false
     }
-    /// Removed nodes that this one answers for, according to the applied state.
+    /// Removed nodes that this one has taken over from, according to the applied state.
     fn predecessors(&self) -> Vec<Predecessor>;
-    /// Nodes that this one would answer for if one other node was removed.
+    /// Nodes that this one would take over from if one other node was removed.
     fn followed(&self) -> Vec<NodeId>;
     /// Log entry of the last delta of any node that has been applied here.
     fn newest_delta(&self) -> Option<LogIndex>;
@@ -102,7 +102,7 @@ pub trait ReplicatedLog: Send + Sync + 'static {
 
 #[tonic::async_trait]
 pub trait FeedbackForwarder: Send + Sync + 'static {
-    /// Returns one answer per item. After an error it is unknown whether the feedback was taken.
+    /// Returns one result per item. After an error it is unknown whether the feedback was taken.
     async fn carry(
         &self,
         judge: NodeId,

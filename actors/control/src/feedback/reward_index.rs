@@ -1,6 +1,6 @@
-//! Tells which decisions have their reward. Each metric has a compressed bitmap, split into chunks that are
-//! files. A chunk on disk may be newer than the checkpoint beside it, but never older; reading the journal
-//! sets the same bits again.
+//! Tracks which decisions have their reward. Each metric has a compressed bitmap, split into chunks that are
+//! files. A chunk on disk may be newer than the checkpoint, but never older; reading the journal sets the
+//! same bits again.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -26,11 +26,11 @@ pub struct RewardKey {
     /// The node that made the decision.
     pub home: NodeId,
     pub decision: DecisionNumber,
-    /// `None` for the metric that decides.
+    /// `None` for the primary metric.
     pub metric: Option<MetricName>,
 }
 
-/// Identifies the rewards of one metric for decisions of one life of a node whose numbers differ only in the
+/// Identifies the rewards of one metric for decisions of one boot of a node whose numbers differ only in the
 /// low bits.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct ChunkId {
@@ -103,7 +103,7 @@ impl RewardIndex {
         Ok(())
     }
 
-    /// Sets all decisions of one life that a delta names.
+    /// Sets all decisions of one boot that a delta names.
     pub fn set_all(&mut self, disk: &impl FileStore, life: &CreditsOfLife) -> io::Result<()> {
         let id = |chunk| ChunkId { boot: life.boot, chunk, metric: life.metric.clone() };
         for (chunk, first, last) in parts(&life.rewarded) {
@@ -139,13 +139,13 @@ impl RewardIndex {
         self.chunks.retain(|_, chunk| !chunk.is_saved);
     }
 
-    /// Drops the chunks whose decisions all belong to this life and are not after `sequence`.
+    /// Drops the chunks whose decisions all belong to this boot and are not after `sequence`.
     pub fn forget_up_to(&mut self, disk: &mut impl FileStore, boot: u32, sequence: u64) -> io::Result<()> {
         let first_kept = (sequence + 1) >> CHUNK_BITS;
         self.forget_where(disk, |id| id.boot == boot && id.chunk < first_kept)
     }
 
-    /// Drops the chunks whose decisions are all not after `last`, those of earlier lives included.
+    /// Drops the chunks whose decisions are all not after `last`, those of earlier boots included.
     pub fn forget_until(&mut self, disk: &mut impl FileStore, last: DecisionNumber) -> io::Result<()> {
         let first_kept = last.sequence.saturating_add(1) >> CHUNK_BITS;
         self.forget_where(disk, |id| (id.boot, id.chunk) < (last.boot, first_kept))

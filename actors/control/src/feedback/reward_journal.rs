@@ -1,12 +1,12 @@
-//! The home of decisions keeps their rewards, and survives any crash.
+//! The crash-safe journal in which a node stores the rewards for its decisions. That node is their *home*.
 //!
-//! The journal contains everything: each piece of feedback that was taken, with the cell it was credited to,
-//! and marks that close a delta. All credits since the previous mark belong to the delta with the number of
-//! the mark. So a delta is not written by itself, and is the same each time it is made from the journal. A
-//! checkpoint replaces the segments before it. No record has the label, value or unit that was sent.
+//! The journal contains everything: each accepted feedback item, with the cell it was credited to, and marks
+//! that close a delta. All credits since the previous mark belong to the delta with the number of the mark.
+//! So a delta is not written by itself, and is the same each time it is made from the journal. A checkpoint
+//! replaces the segments before it. No record has the label, value or unit that was sent.
 //!
-//! Nothing may be answered before [`RewardJournal::sync`] has returned, and no delta may be proposed before
-//! [`RewardJournal::seal`] has. After an error the journal must be opened again.
+//! Nothing may be acknowledged before [`RewardJournal::sync`] has returned, and no delta may be proposed
+//! before [`RewardJournal::seal`] has. After an error the journal must be opened again.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
@@ -66,7 +66,7 @@ pub struct JournalContext<'a> {
     pub log_time: LogTime,
     /// Last log entry in the state.
     pub applied: LogIndex,
-    /// Wall time, for people.
+    /// Wall time, for display only.
     pub unix_micros: u64,
     /// Number of decisions that this node has made since its start.
     pub decided: u64,
@@ -74,7 +74,7 @@ pub struct JournalContext<'a> {
     pub has_served: &'a (dyn Fn(&Decision, u32) -> Option<bool> + Send + Sync),
 }
 
-/// An answer, and the delta that has to be committed before the reward counts.
+/// A receipt, and the delta that has to be committed before the reward counts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingReceipt {
     /// May be sent only after [`RewardJournal::sync`].
@@ -92,7 +92,7 @@ pub struct RewardJournal<D> {
     boots: Boots,
     /// Number of this start of the node.
     boot: u32,
-    /// Number of answers of each counted arm since the start, as far as they are in the journal.
+    /// Number of predictions of each counted arm since the start, as far as they are in the journal.
     answered: HashMap<(Arc<str>, LogIndex, Ordinal), u64>,
     /// Log time of the last count.
     counted_at: Option<LogTime>,
@@ -173,8 +173,8 @@ impl<D: FileStore> RewardJournal<D> {
         self.has_lost_its_place
     }
 
-    /// Tells the home that the log has this node's deltas up to `number`. A home whose files are lost, or are an older
-    /// state, goes on from there, and true is returned. It cannot tell which decisions of earlier starts have a reward.
+    /// Records that the log has this node's deltas up to `number`. A home whose files are lost, or are an older state,
+    /// goes on from there, and true is returned. It cannot determine which decisions of earlier starts have a reward.
     pub fn resume_after(&mut self, number: u64) -> Result<bool, SegmentError> {
         let is_behind = self.unused_at_start.take().is_some_and(|unused| unused <= number);
         if is_behind {
@@ -193,7 +193,7 @@ impl<D: FileStore> RewardJournal<D> {
         self.journal_state.sealed.len() >= DELTAS_WAITING_MAX
     }
 
-    /// Judges feedback about decisions that this node answers for, in order, and takes it.
+    /// Evaluates feedback about decisions that this node is responsible for, in order, and takes it.
     pub fn take(
         &mut self,
         items: &[Feedback],
@@ -207,7 +207,7 @@ impl<D: FileStore> RewardJournal<D> {
         Ok(taken)
     }
 
-    /// Keeps feedback without crediting it, such as feedback about decisions that no node can judge.
+    /// Keeps feedback without crediting it, such as feedback about decisions that no node can evaluate.
     pub fn park(&mut self, feedback: &Feedback, verdict: Disposition, unix_micros: u64) {
         self.aside
             .append(&StoredFeedback::new(feedback, verdict, unix_micros).without_values().encode_to_vec());
@@ -260,9 +260,10 @@ impl<D: FileStore> RewardJournal<D> {
         !self.has_lost_its_place && !self.is_full()
     }
 
-    /// Notes the number of answers of each counted arm since the start, and the requests that A/B tests have drawn
-    /// since the last call, out of `decided` decisions. The difference to the rewards is the number of decisions
-    /// without one. Called every few seconds; after a crash, later requests and their rewards do not count.
+    /// Notes the number of predictions of each counted arm since the start, and the requests that A/B tests have
+    /// assigned since the last call, out of `decided` decisions. The difference to the rewards is the number of
+    /// decisions without one. Called every few seconds; after a crash, later requests and their rewards do not
+    /// count.
     pub fn count_requests(
         &mut self,
         arms: Vec<(CountedArm, u64)>,
@@ -316,8 +317,8 @@ impl<D: FileStore> RewardJournal<D> {
         Ok(())
     }
 
-    /// Drops the account of a node for which no member answers any more. If the journal brings it back at a start, the
-    /// caller asks again.
+    /// Drops the account of a node for which no member is responsible any more. If the journal brings it back at a
+    /// start, the caller repeats this call.
     pub fn forget_node(&mut self, node: NodeId) -> Result<(), SegmentError> {
         if let Some(mut inheritance) = self.journal_state.inherited.remove(&node) {
             inheritance.account.rewarded.forget_until(&mut self.disk, DecisionNumber::ALL)?;
@@ -522,7 +523,7 @@ impl<D: FileStore> RewardJournal<D> {
     }
 
     /// Finds the credits of the decisions that are to be retracted, so that exactly the credited value is
-    /// taken back. `None`: not found (yet). `Some(None)`: no arm was credited. Reads the journal once for all
+    /// retracted. `None`: not found (yet). `Some(None)`: no arm was credited. Reads the journal once for all
     /// of them.
     fn credited_to_be_taken_back(
         &mut self,

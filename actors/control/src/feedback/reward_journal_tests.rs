@@ -1,5 +1,5 @@
-//! Takes a home through crashes. Whatever is being written when the power fails, a reward is neither lost nor
-//! counted twice.
+//! Tests the reward journal with crashes. Whatever is being written when the power fails, a reward is neither
+//! lost nor counted twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -408,7 +408,7 @@ fn a_home_that_has_lost_its_files_goes_on_where_the_log_is() {
     let mut of_now = feedback(1);
     of_now.decision.boot = 2;
     assert_eq!(take(&mut home, &[of_before, of_now]), [Disposition::Late, Disposition::Recorded]);
-    // The place is also kept if the node dies before its first delta.
+    // The delta number is also kept if the node dies before its first delta.
     let mut home = RewardJournal::open(disk.after_crash(0), HOME, 3, LIMITS).unwrap();
     assert!(!home.has_lost_its_place());
     assert_eq!(home.seal().unwrap().unwrap().number, 58);

@@ -1,5 +1,5 @@
-//! An append-only lane of records in segment files. Each record has its length and a checksum: synced records
-//! are read back whole, and an incomplete end is cut off.
+//! An append-only log of records in segment files. Each record has its length and a checksum: synced records
+//! are read back intact, and an incomplete end is truncated.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,12 +17,12 @@ pub struct Position {
     pub byte: u64,
 }
 
-/// Reason why a lane cannot be used.
+/// Reason why a segment log cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum SegmentError {
     #[error("feedback store: {0}")]
     Io(#[from] io::Error),
-    /// A record that was written completely is damaged.
+    /// A record that was written completely is corrupt.
     #[error(
         "feedback store: segment {name} is damaged at byte {byte}; restore it from a backup, or remove the \
          folder `feedback`: rewards of decisions made until now are then too late"
@@ -30,12 +30,12 @@ pub enum SegmentError {
     Damaged {
         /// File with the damage.
         name: String,
-        /// Offset of the first damaged record.
+        /// Offset of the first corrupt record.
         byte: usize,
     },
 }
 
-/// A lane. Its files are `NAME/0000000000000001` and so on.
+/// A segment log. Its files are `NAME/0000000000000001` and so on.
 #[derive(Debug)]
 pub struct Segments {
     name: String,
@@ -49,7 +49,7 @@ pub struct Segments {
 }
 
 impl Segments {
-    /// Finds the segments, and cuts off an incomplete end.
+    /// Finds the segments, and truncates an incomplete end.
     pub fn open(disk: &mut impl FileStore, name: &str, segment_bytes_max: u64) -> Result<Self, SegmentError> {
         let mut lane = Self {
             name: name.to_owned(),

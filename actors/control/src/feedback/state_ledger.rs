@@ -20,7 +20,7 @@ use crate::rollout::reward_scale::fixed;
 
 pub struct StateLedger {
     state: Arc<State>,
-    /// Learners by the id of their model, built when the first reward is judged.
+    /// Learners by the id of their model, built when the first reward is evaluated.
     by_model: OnceLock<HashMap<u64, Vec<Learner>>>,
 }
 
@@ -189,8 +189,8 @@ impl Learner {
     }
 
     /// Returns the epoch at which the reward is credited. `None`: the decision was not made in this rollout,
-    /// or it is not known any more which version was drawn. A bandit may have thousands of epochs that are
-    /// all alike, so one stands for all.
+    /// or it is not known any more which version was assigned. A bandit may have thousands of equivalent
+    /// epochs, so one represents them all.
     fn credited_epoch(&self, decision: &Decision) -> Option<Epoch> {
         let rollout = &self.rollout;
         let says_whom = || decision.drawn.is_some_and(|drawn| drawn.version < self.versions_end);
@@ -203,7 +203,7 @@ impl Learner {
         }
     }
 
-    /// Returns the version that was drawn, by the weights of the epoch as long as they are known.
+    /// Returns the version that was assigned, by the weights of the epoch as long as they are known.
     fn drawn_by(&self, decision: &Decision, bucket: Bucket) -> Option<Ordinal> {
         let by_weights = self.rollout.arm_at(decision.epoch, bucket).map(|(arm, _)| arm);
         by_weights.or_else(|| decision.drawn.map(|drawn| drawn.version))
@@ -258,7 +258,7 @@ fn guardrails_of(spec: &RolloutSpec) -> &[Guardrail] {
     }
 }
 
-/// The reward that the plan defines. If the plan defines none but a gate looks at rewards, any number is a
+/// The reward that the plan defines. If the plan defines none but a gate uses rewards, any number is a
 /// reward. `None`: nothing would use the rewards.
 fn learnt_reward(spec: &RolloutSpec) -> Option<Cow<'_, Reward>> {
     if let Some(reward) = spec.reward() {

@@ -36,7 +36,7 @@ const ORDERS_WAITING_MAX: usize = 4_096;
 const ITEMS_PER_FLUSH_MAX: usize = 50_000;
 /// Time between two calls of [`RewardJournal::maintain`].
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(10);
-/// Time between two counts of the answers of each arm, for rollouts in which decisions without a reward
+/// Time between two counts of the predictions of each arm, for rollouts in which decisions without a reward
 /// count.
 const COUNTING_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_AFTER: Duration = Duration::from_millis(200);
@@ -58,14 +58,15 @@ pub(super) struct StoreConfig {
 pub struct NodeCounts {
     /// Number of decisions.
     pub decided: Arc<dyn Fn() -> u64 + Send + Sync>,
-    /// Answers to requests whose version was drawn, by version and epoch.
+    /// Responses to requests that were routed by weight, by version and route revision.
     pub answered: Arc<dyn Fn() -> Traffic + Send + Sync>,
     /// Requests of A/B tests with `missing`, since the last call.
     pub take_draws: Arc<dyn Fn() -> BTreeMap<DrawCell, u64> + Send + Sync>,
     pub has_served: HasServed,
 }
 
-/// Tells whether this node has returned the item with this fingerprint; `None` if it does not know the list.
+/// Determines whether this node has returned the item with this fingerprint; `None` if it does not know the
+/// list.
 pub type HasServed = Arc<dyn Fn(&Decision, u32) -> Option<bool> + Send + Sync>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -96,7 +97,7 @@ enum StoreRequest {
     End { reply: oneshot::Sender<()> },
 }
 
-/// Sends orders to the thread. Cheap to clone; the thread ends with the last clone.
+/// Sends requests to the thread. Cheap to clone; the thread ends with the last clone.
 #[derive(Clone)]
 pub(super) struct RewardStore {
     orders: mpsc::Sender<StoreRequest>,
@@ -129,15 +130,15 @@ impl RewardStore {
         Ok(Self { orders, folder: config.folder.into(), room, failure })
     }
 
-    /// Judges feedback about decisions that this node answers for. The answers are returned after the
-    /// feedback is on disk. Returns [`FeedbackError::Behind`] if this node does not answer for all of the
-    /// decisions yet.
+    /// Evaluates feedback about decisions that this node is responsible for. The results are returned after
+    /// the feedback is on disk. Returns [`FeedbackError::Behind`] if this node is not responsible for all of
+    /// the decisions yet.
     pub(super) async fn take(&self, items: Vec<Feedback>) -> Result<Vec<PendingReceipt>, FeedbackError> {
         let _room = self.room_for(items.len())?;
         self.ask(|reply| StoreRequest::Take { items, reply }).await?
     }
 
-    /// Keeps feedback that no home can judge.
+    /// Keeps feedback that no home can evaluate.
     pub(super) async fn park(&self, items: Vec<(Feedback, Disposition)>) -> Result<(), FeedbackError> {
         let _room = self.room_for(items.len())?;
         self.ask(|reply| StoreRequest::KeepAside { items, reply }).await
@@ -235,8 +236,8 @@ impl RewardStore {
         self.ask(|reply| StoreRequest::End { reply }).await
     }
 
-    /// Checks that there is room on the disk and in the queue. Feedback leaves some disk space to the log, as
-    /// models do.
+    /// Checks that there is free space on the disk and in the queue. Feedback leaves some disk space to the
+    /// log, as models do.
     fn room_for(&self, items: usize) -> Result<tokio::sync::OwnedSemaphorePermit, FeedbackError> {
         // If the free space is unknown, a full disk shows when it is written to.
         if let Ok(Err(full)) = check_space(&self.folder, 0) {
@@ -280,11 +281,11 @@ struct Writer<D> {
     outbox: FeedbackOutbox<D>,
     replicated: Arc<dyn ReplicatedLog>,
     counts: NodeCounts,
-    /// Whether the node is stopping, and judges no more feedback.
+    /// Whether the node is stopping, and evaluates no more feedback.
     is_closed: bool,
 }
 
-/// Sends an answer after the flush.
+/// Sends a reply after the flush.
 type DeferredReply = Box<dyn FnOnce() + Send>;
 
 impl<D: FileStore> Writer<D> {
@@ -337,7 +338,8 @@ impl<D: FileStore> Writer<D> {
         let draws = (self.counts.take_draws)().into_iter();
         let draws = draws.filter_map(|(draw, count)| Some((view.ledger.cell_of_draw(&draw)?, count)));
         let arms = view.ledger.counted_arms(self.home.counted_at().unwrap_or(view.log_time));
-        // The answers are read before the decisions, so that no answer belongs to a later decision.
+        // The prediction counts are read before the number of decisions, so that they include no later
+        // decision.
         let answered = if arms.is_empty() { Traffic::default() } else { (self.counts.answered)() };
         let decided = (self.counts.decided)();
         let answers = |arm: &CountedArm| {
@@ -353,7 +355,7 @@ impl<D: FileStore> Writer<D> {
         self.home.maintain(self.replicated.view().log_time, (self.counts.decided)())
     }
 
-    /// If the caller has gone, its answer is dropped; that is no error.
+    /// If the caller has gone, its reply is dropped; that is no error.
     fn carry_out(&mut self, order: StoreRequest) -> Result<Option<DeferredReply>, SegmentError> {
         fn later<T: Send + 'static>(reply: oneshot::Sender<T>, answer: T) -> Option<DeferredReply> {
             Some(Box::new(move || drop(reply.send(answer))))

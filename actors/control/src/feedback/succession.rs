@@ -1,8 +1,8 @@
 //! Reads from the log which decisions of other nodes were credited, and takes over the decisions of removed
 //! nodes.
 //!
-//! A node follows the nodes that it would answer for next. So it knows which of their decisions have a reward
-//! for as long as rewards may come, even if the event history does not go back that far.
+//! A node follows the nodes that it would take over from next. So it knows which of their decisions have a
+//! reward for as long as rewards may come, even if the event history does not go back that far.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -76,7 +76,7 @@ pub(super) async fn run(
     }
 }
 
-/// Reads all new credits, then answers for the removed nodes.
+/// Reads all new credits, then takes over from the removed nodes.
 async fn take_over(
     store: &RewardStore,
     replicated: &dyn ReplicatedLog,

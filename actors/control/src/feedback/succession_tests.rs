@@ -1,5 +1,5 @@
-//! Several nodes answer for a removed one, one after the other. In the end the log has the same sums as with
-//! a single home.
+//! Several nodes take over from a removed one, one after the other. In the end the log has the same sums as
+//! with a single home.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -57,7 +57,7 @@ impl Log {
         }
     }
 
-    /// Returns a node that answers for `HOME` and has missed some deltas.
+    /// Returns a node that has taken over from `HOME` and has missed some deltas.
     fn successor(&self, node: NodeId, missed: Range<usize>) -> RewardJournal<MemoryStore> {
         let mut successor = RewardJournal::open(MemoryStore::default(), node, 1, LIMITS).unwrap();
         let missed = missed.start.min(self.history.len())..missed.end.min(self.history.len());

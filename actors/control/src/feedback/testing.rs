@@ -13,7 +13,7 @@ use super::ledger::{ArmLookup, CountedArm, Credit, NoCredit, RewardRule};
 
 pub(super) const HOME: NodeId = NodeId::new(1_000);
 
-/// Returns the home's decision with this number, in its first life.
+/// Returns the home's decision with this number, in its first boot.
 pub(super) fn decision(sequence: u64) -> Decision {
     Decision {
         node: HOME,

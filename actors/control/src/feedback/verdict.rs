@@ -1,4 +1,4 @@
-//! Decides what happens with a piece of feedback. Pure.
+//! Decides how a feedback item is handled. Pure.
 
 use starling_domain::LogTime;
 use starling_statistics::sums::Fixed;
@@ -27,7 +27,8 @@ pub enum FeedbackVerdict {
 }
 
 impl FeedbackVerdict {
-    /// An A/B test never forgets a look, so a request that has counted without a reward stays so.
+    /// An A/B test never revises an earlier evaluation, so a request that was counted without a reward stays
+    /// that way.
     pub fn at(self, now: LogTime) -> Self {
         match &self {
             Self::Credit(credit, _) if credit.closes_at.is_some_and(|closes_at| now > closes_at) => {
@@ -62,7 +63,7 @@ impl FeedbackVerdict {
     }
 }
 
-/// Judges feedback by the age of the decision and the state of its reward. `counted` is that of
+/// Evaluates feedback by the age of the decision and the state of its reward. `counted` is that of
 /// [`ArmLookup::credit_to`].
 pub fn judge(
     feedback: &Feedback,

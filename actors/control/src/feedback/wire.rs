@@ -5,7 +5,7 @@ use starling_proto::feedback::feedback_item::Said as SaidWire;
 
 use super::item::{Disposition, Feedback, Receipt, RewardInput, WORD_BYTES_MAX};
 
-/// Returns an answer with the reason if the message is not valid.
+/// Returns a receipt with the reason if the message is not valid.
 pub fn from_wire(item: wire::FeedbackItem) -> Result<Feedback, Receipt> {
     let invalid = |reason: String| Receipt::because(Disposition::Invalid, reason);
     let decision = item.decision.parse().map_err(|error| invalid(format!("{error}")))?;

@@ -67,7 +67,7 @@ impl Credentials {
         (url.origin() == self.origin).then_some(&self.headers)
     }
 
-    /// The secrets that no ordinary answer has by chance.
+    /// The secrets that are too long to appear in an ordinary response by chance.
     pub fn long_secrets(&self) -> impl Iterator<Item = &String> {
         const BYTES_MIN: usize = 16;
         self.secrets.iter().filter(|secret| secret.len() >= BYTES_MIN)

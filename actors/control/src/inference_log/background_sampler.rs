@@ -1,4 +1,4 @@
-//! On the leader, gives each version its background: a sample of the recorded rows that its model's `Factors` name.
+//! On the leader, samples each version's background data from the logged rows that its model's `Factors` select.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::explanations::frozen::{self, StoredBackground};
 use crate::resources::all_of;
 use crate::resources::controller::{propose, set_statuses, status_update};
 
-/// Rows of a background, drawn by chance. More make explanations slower, and hardly change them.
+/// Number of randomly sampled background rows. More make explanations slower, and hardly change them.
 const ROWS: usize = 50;
 /// Fewest rows of a background.
 const ROWS_MIN: u64 = 20;
@@ -133,7 +133,7 @@ impl InferenceLogInner {
     }
 }
 
-/// Says what no version takes, because versions may take different inputs.
+/// Reports a group member that no version takes as an input. Versions may take different inputs.
 fn unknown_member(factors: &Factors, model: &Model) -> Option<String> {
     let ready = model.versions.values().filter(|version| version.phase == Phase::Ready);
     let inputs = ready.flat_map(|version| version.signature.inputs.iter());
@@ -152,7 +152,7 @@ fn unknown_output(factors: &Factors, model: &Model) -> Option<String> {
     Some(problems.collect::<Option<Vec<_>>>()?.pop()?.to_string())
 }
 
-/// The status, if it has changed. `why` says what is in the way of a background.
+/// The status, if it has changed. `why` is the reason why no background data can be sampled.
 fn status(declared: &Resource, why: Option<&str>) -> Option<StatusUpdate> {
     let status = match why {
         None => json!({ "state": "ready" }),

@@ -1,6 +1,6 @@
-//! Keeps the backgrounds with which answers are compared: a file for each version, on every node. The log names the
-//! files by their digests. A file that it no longer names is deleted at once, because people may have to be
-//! forgotten.
+//! Stores the background data for SHAP values: one file for each version, on every node. The Raft log refers to the
+//! files by digest. A file that it no longer refers to is deleted at once, because it may hold personal data that
+//! must be erased.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs;
@@ -32,9 +32,10 @@ use crate::resources::all_of;
 use crate::resources::controller::propose;
 use crate::resources::document::spec_of;
 
-/// Subfolder of the inference log, and of the paths by which peers ask. No model has such a name.
+/// Subfolder of the inference log, and of the paths by which peers request the files. No model has such a
+/// name.
 pub(super) const BACKGROUNDS: &str = "_backgrounds";
-/// Pause before a file that no peer had is asked for again.
+/// Pause before a file that no peer had is requested again.
 const TRY_AGAIN: Duration = Duration::from_secs(5);
 /// Pause of a node that is still catching up with the cluster.
 const LOOK_AGAIN: Duration = Duration::from_millis(200);
@@ -181,7 +182,7 @@ impl InferenceLogInner {
         }
     }
 
-    /// Returns false if a background is missing that the log names.
+    /// Returns false if background data that the Raft log refers to is missing.
     async fn give_bases(&self, state: &State, inference: &Inference, known: &mut BackgroundCache) -> bool {
         let captures: BTreeMap<&str, LogIndex> =
             all_of::<Capture>(state).map(|capture| (capture.key.name.as_str(), capture.revision)).collect();
@@ -223,7 +224,8 @@ impl InferenceLogInner {
     ) -> Result<Arc<ExplanationSetup>, String> {
         let cases = self.read_background(&frozen.sha256).await?;
         let background = allowed(cases, &redacted_inputs(state, model.name.as_str(), version));
-        // Only the loaded model knows whether it takes gaps, but all other faults show here already.
+        // Only the loaded model knows whether it takes missing values, but all other faults show here
+        // already.
         let any_gaps = InputRules { is_table: true, ..InputRules::default() };
         Background::from_request(&version.signature, &any_gaps, background.clone())
             .map_err(|error| error.to_string())?;
@@ -252,7 +254,8 @@ impl InferenceLogInner {
         true
     }
 
-    /// Repeats the erasure for backgrounds that the leader has drawn while the rows were still in the tables.
+    /// Repeats the erasure for backgrounds that the leader has sampled while the rows were still in the
+    /// tables.
     pub(super) async fn forget_in_new_backgrounds(
         &self,
         model: &str,
@@ -267,7 +270,7 @@ impl InferenceLogInner {
         self.forget_in_backgrounds(model, condition).await
     }
 
-    /// Takes the rows for which the condition holds out of all backgrounds of a model. Returns their number.
+    /// Erases the matching rows from all backgrounds of a model. Returns their number.
     pub(super) async fn forget_in_backgrounds(
         &self,
         model: &str,

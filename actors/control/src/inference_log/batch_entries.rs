@@ -64,7 +64,7 @@ pub struct BatchRows<'a> {
     pub positions: Vec<u64>,
     pub inputs: &'a ModelInferRequest,
     pub outputs: NamedTensors<'a>,
-    /// Columns that are logged beside the inputs.
+    /// Columns that are logged together with the inputs.
     pub kept: NamedTensors<'a>,
     /// For each of these columns, whether each row has a value.
     pub is_present: HashMap<&'a str, &'a [bool]>,
@@ -186,7 +186,7 @@ impl BatchLog {
         file.sync_data()
     }
 
-    /// Applies `drop` and `hash` to the columns that are logged beside the inputs.
+    /// Applies `drop` and `hash` to the columns that are logged together with the inputs.
     fn kept(&self, tensors: NamedTensors<'_>) -> Vec<Tensor> {
         let redactor = Redactor { rules: &self.resolved, hasher: &self.hasher };
         let logged = tensors.into_iter().filter_map(|(name, tensor)| {
@@ -201,7 +201,7 @@ struct SplitTensor {
     /// Name, type and shape of a single row.
     form: Tensor,
     rows: Vec<Bytes>,
-    /// Positions of the gaps among the elements of all rows.
+    /// Positions of the missing values among the elements of all rows.
     missing: Vec<u64>,
 }
 
@@ -209,7 +209,7 @@ impl SplitTensor {
     fn new(mut form: Tensor, rows: usize) -> Self {
         let raw = std::mem::take(&mut form.raw);
         let missing = std::mem::take(&mut form.missing);
-        // The answer to a single row may lack the axis of rows.
+        // The prediction for a single row may have no row axis.
         match form.shape.first_mut() {
             Some(first) if rows > 1 => *first = 1,
             _ => return Self { form, rows: vec![raw], missing },

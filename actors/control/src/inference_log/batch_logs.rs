@@ -16,10 +16,10 @@ use super::node_log::InferenceLogInner;
 
 /// This file marks a folder whose run has succeeded. The Raft log forgets old runs, and deleted jobs.
 const ACCEPTED: &str = "accepted.mark";
-/// Longest wait for the news that a run has just succeeded.
+/// Longest wait for the update that a run has just succeeded.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The fate of the predictions of one attempt.
+/// Whether the predictions of one attempt are logged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AttemptOutcome {
     /// The run may still succeed with this attempt.
@@ -28,7 +28,7 @@ pub enum AttemptOutcome {
     Discard,
 }
 
-/// Decides the fate of the folder with this name.
+/// Decides whether the predictions in the folder with this name are logged.
 pub type AttemptOutcomeOf = fn(&AppliedState, &str) -> AttemptOutcome;
 
 /// The parent of the folders of all attempts.

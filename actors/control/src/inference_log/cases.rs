@@ -1,4 +1,4 @@
-//! Takes whole rows out of the inference log, with the inputs that a replay needs.
+//! Reads complete rows from the inference log, with the inputs that a replay needs.
 
 use std::collections::HashSet;
 use std::fs::Permissions;
@@ -18,7 +18,7 @@ use super::node_log::{
 };
 use super::worker_protocol::{LogWork, RowFilter};
 
-/// Whole rows of a model's record. Dropping them deletes the file.
+/// Complete rows of a model's inference log. Dropping them deletes the file.
 pub struct LoggedCases {
     file: PathBuf,
     _folder: TempDir,

@@ -1,5 +1,5 @@
 //! This node's copies of other nodes' tables. A query updates the tables that it reads: from each running node itself,
-//! and for every other node from whichever member has them newest. So all nodes give the same answer.
+//! and for every other node from whichever member has the newest copy. So all nodes give the same result.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -138,7 +138,7 @@ impl InferenceLogInner {
         Ok(listing)
     }
 
-    /// Takes those chosen tables of `node` from `holder` that are newer there. The caller must hold `transferring`
+    /// Fetches the chosen tables of `node` from `holder` that are newer there. The caller must hold `transferring`
     /// alone: the holder may be doing the same in the other direction.
     pub(super) async fn adopt(
         &self,
@@ -160,7 +160,7 @@ impl InferenceLogInner {
         Ok(self.install(node, &incoming, &choice, &fetched)?)
     }
 
-    /// Moves those chosen tables of `incoming` into the copy of `node` that are newer, and deletes the others.
+    /// Moves the chosen tables of `incoming` into the copy of `node` that are newer, and deletes the others.
     pub(super) fn install(
         &self,
         node: NodeId,
@@ -187,7 +187,8 @@ impl InferenceLogInner {
         write_stamps(&copy, stamps)
     }
 
-    /// Fetches tables into a folder beside the copies, and syncs it. Data files that `present` has are linked.
+    /// Fetches tables into a temporary folder next to the copies, and syncs it. Data files that `present` has
+    /// are linked.
     pub(super) async fn fetch_aside(
         &self,
         holder: NodeId,
@@ -209,7 +210,7 @@ impl InferenceLogInner {
         Ok((incoming, listing))
     }
 
-    /// Lists this node's chosen tables, with everything that it has answered until now.
+    /// Lists this node's chosen tables, with everything that it has served until now.
     pub(super) async fn list_own_tables(
         &self,
         choice: &TableChoice,
@@ -438,8 +439,8 @@ pub(super) fn replace_tables(
     fs::remove_dir_all(incoming)
 }
 
-/// Puts `new` in the place of `copy`. Queries that are running never find the folder missing, unless the file system
-/// cannot exchange folders.
+/// Replaces `copy` with `new`. Queries that are running never find the folder missing, unless the file system cannot
+/// exchange folders.
 fn replace(copy: &Path, new: &Path) -> io::Result<()> {
     if renameat_with(CWD, new, CWD, copy, RenameFlags::EXCHANGE).is_ok() {
         return fs::remove_dir_all(new);

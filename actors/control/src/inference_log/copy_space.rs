@@ -1,4 +1,4 @@
-//! Makes the copies of other nodes' tables give way to this node's own data.
+//! Limits the disk space for copies of other nodes' tables, so that this node's own data has priority.
 //!
 //! The journal stops when only the disk's reserve is free. A copy must leave twice the reserve, and is deleted below 1.5
 //! times the reserve. The gap keeps it from being made and deleted in turn.

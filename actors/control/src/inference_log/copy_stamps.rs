@@ -1,4 +1,4 @@
-//! How new each table is in a copy of a node's inference log. Pure.
+//! Tracks how recent each table is in a copy of a node's inference log. Pure.
 
 use std::collections::BTreeMap;
 

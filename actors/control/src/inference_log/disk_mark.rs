@@ -1,4 +1,4 @@
-//! A small file that says whose tables a folder has, and when they were last changed.
+//! A small file that records which node owns the tables in a folder, and when they last changed.
 
 use std::io::Write;
 use std::path::Path;
@@ -21,7 +21,7 @@ pub(super) struct Mark {
 }
 
 impl Mark {
-    /// `None` if the file is missing or damaged.
+    /// `None` if the file is missing or corrupt.
     pub(super) fn read(file: &Path) -> Option<Self> {
         let text = fs::read_to_string(file).ok()?;
         let [cluster, node, boot, at] = Vec::from_iter(text.split_whitespace())[..] else { return None };

@@ -97,7 +97,7 @@ impl DriftResults {
     }
 }
 
-/// Keeps looking, and adds the results to the node's reports.
+/// Starts the periodic drift checks, and adds the results to the node's reports.
 pub(super) fn start(record: &Arc<InferenceLogInner>, reports: &NodeReports, tasks: &TaskSupervisor) {
     let record = Arc::clone(record);
     let looks = Arc::new(DriftResults::default());

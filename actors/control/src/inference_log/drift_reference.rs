@@ -71,7 +71,7 @@ pub struct ReferenceColumn {
     /// The count of each frequent value.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) categories: BTreeMap<String, u64>,
-    /// The same for values that may be somebody's words, by their digests.
+    /// The same for values that may be personal text, by their digests.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) hashed: BTreeMap<String, u64>,
     /// The count of all other values.
@@ -80,13 +80,13 @@ pub struct ReferenceColumn {
     /// Set if the column is compared by measurements.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kind: Option<ColumnKind>,
-    /// Of a text: a Bloom filter of the words that several texts share, in base64.
+    /// For a text column: a Bloom filter of the words that several texts share, in base64.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub vocabulary: String,
     /// A summary for each measurement, such as `length`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub measurements: BTreeMap<String, Self>,
-    /// Of an embedding.
+    /// For an embedding column: its mean vector.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mean: Option<StoredMean>,
 }

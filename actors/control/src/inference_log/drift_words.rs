@@ -1,4 +1,4 @@
-//! Keeps people's words out of drift references. A category that may be a sentence or a name is stored as a digest, and
+//! Keeps personal text out of drift references. A category that may be a sentence or a name is stored as a digest, and
 //! the audit log hides those that earlier releases have stored. Pure.
 
 use std::borrow::Cow;

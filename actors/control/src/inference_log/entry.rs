@@ -107,7 +107,7 @@ fn prediction(mut captured: Captured, hasher: &Hasher, cache: &mut RulesCache) -
     if notes.has_repeated_rows
         && let Some(rows) = rows_beside_single(&request, |input| schema.input_type(&input.name).is_some())
     {
-        // The version has repeated as much.
+        // The same rows were repeated when the version ran the request.
         let _ = repeat_single_rows(&mut request, rows, |input| schema.input_type(&input.name).is_some());
     }
     let redactor = Redactor { rules: cache.get(&captured.rules, &captured.version), hasher };
@@ -289,8 +289,8 @@ impl Redactor<'_> {
         form.fits(tensor.shape, rows, has_lists).then(|| self.tensor(name, tensor, form))?
     }
 
-    /// Redacts a pass-through field or a lookup key. Whole numbers become INT64, so that they share a column whichever
-    /// type each client sends.
+    /// Redacts a pass-through field or a lookup key. Integers become INT64, so that they share a column whichever type
+    /// each client sends.
     fn pass_through(&self, input: &InferInputTensor, tensor: MessageTensor<'_>) -> Option<WireTensor> {
         let name = &input.name;
         if self.rules.dropped.has(name) {
@@ -369,7 +369,7 @@ impl Redactor<'_> {
     }
 }
 
-/// Converts whole numbers of another type. `None` for other elements, and if a number is too large.
+/// Converts integers of another type. `None` for other elements, and if a number is too large.
 fn as_int64(datatype: DataType, raw: &Bytes) -> Option<Bytes> {
     if datatype.is_float() || matches!(datatype, DataType::Bool | DataType::Int64) {
         return None;

@@ -84,7 +84,7 @@ impl InferenceLog {
             return Err(InferenceLogError::Mistake(format!("no model '{model}' is known or was recorded")));
         }
         // Another node may have the column. Otherwise only the other stores are searched, and only for the ids that the
-        // log lacks: the rest of the condition cannot be judged, and `typo IS NULL` would match every row.
+        // log lacks: the rest of the condition cannot be evaluated, and `typo IS NULL` would match every row.
         let missing = if problems.is_empty() { found.missing.first().cloned() } else { None };
         let is_understood = found.requests.is_empty()
             && found.missing.iter().all(|missing| found.ids.iter().any(|(column, _)| column == missing));
@@ -312,7 +312,8 @@ impl InferenceLogInner {
         RowFilter { condition, hash_key: hash_key(&self.consensus) }
     }
 
-    /// Searches everything on this node: its tables, its journal, and the copies of nodes that are not heard.
+    /// Searches everything on this node: its tables, its journal, and the copies of nodes that are
+    /// unreachable.
     pub(super) async fn find(
         &self,
         model: &str,
@@ -335,7 +336,7 @@ impl InferenceLogInner {
             match self.found(model, Vec::new(), vec![piece], &which).await {
                 Ok(of_piece) => found.add(of_piece),
                 Err(mistake @ InferenceLogError::Mistake(_)) => return Err(mistake),
-                // `forget` meets the same piece, and reports the error.
+                // `forget` meets the same journal file, and reports the error.
                 Err(error) => {
                     tracing::warn!(%error, "a piece of the inference log's journal cannot be searched")
                 }
@@ -406,7 +407,7 @@ impl InferenceLogInner {
 
     /// Deletes the copies of other nodes' tables that the next query makes again.
     pub(super) async fn drop_copies(&self) -> Result<(), InferenceLogError> {
-        // A background that is being drawn may have erased rows. It can be searched once the log names it.
+        // A background that is being sampled may have erased rows. It can be searched once the log names it.
         drop(self.sampling.lock().await);
         // At its start, a node may be fetching its own tables into `incoming`.
         drop(self.writing.lock().await);

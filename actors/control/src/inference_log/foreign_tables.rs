@@ -55,7 +55,7 @@ impl InferenceLogInner {
     }
 }
 
-/// Of all ids, only the founder's is given again after a restore.
+/// Only the founder's node id is reused after a restore.
 pub(super) fn id_in_later_clusters(cluster: Uuid, node: NodeId) -> NodeId {
     if node == FOUNDER_NODE_ID { NodeId::new(cluster.as_u64_pair().1 | 1 << 63) } else { node }
 }

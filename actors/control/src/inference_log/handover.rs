@@ -91,7 +91,7 @@ impl InferenceLog {
         Ok(stamp)
     }
 
-    /// Tells the Raft log the result of [`Self::hand_over`].
+    /// Records in the Raft log the result of [`Self::hand_over`].
     pub async fn announce_handover(&self, stamp: CopyStamp) -> Result<(), ProposeError> {
         self.record.set_handed_over(Some(stamp)).await
     }

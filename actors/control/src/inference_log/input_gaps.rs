@@ -1,4 +1,5 @@
-//! Gives the inputs of a request their declared types, and keeps the positions of their gaps for the inference log.
+//! Gives the inputs of a request their declared types, and keeps the positions of their missing values for the
+//! inference log.
 
 use std::collections::HashMap;
 
@@ -15,15 +16,16 @@ use starling_tensors::missing::{
 };
 use starling_tensors::packed::{PACKED_PARAMETER, Packing};
 
-/// The positions of the gaps, by the name of their input or output.
+/// The positions of the missing values, by the name of their input or output.
 pub(super) struct InputGaps<'a> {
     positions: HashMap<&'a str, Vec<usize>>,
-    /// For packed lists, the length of each row; -1 for a gap.
+    /// For packed lists, the length of each row; -1 for a missing value.
     lengths: HashMap<&'a str, Vec<i64>>,
 }
 
 impl<'a> InputGaps<'a> {
-    /// Also returns all inputs, in the order of the request. A gap is a zero or an empty string in them.
+    /// Also returns all inputs, in the order of the request. A missing value is a zero or an empty string in
+    /// them.
     pub(super) fn new(
         request: &'a ModelInferRequest,
         declared: impl Fn(&str) -> Option<DataType>,
@@ -112,7 +114,7 @@ impl<'a> InputGaps<'a> {
     }
 }
 
-/// Gives inputs the values that the model got: bytes in place of MLflow's base64, and times in place of Feast's seconds.
+/// Gives inputs the values that the model got: bytes instead of MLflow's base64, and times instead of Feast's seconds.
 pub(super) fn decode(
     tensors: &mut [(&str, MessageTensor<'_>)],
     request: &ModelInferRequest,

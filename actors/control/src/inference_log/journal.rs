@@ -1,5 +1,5 @@
-//! The way of predictions to the tables: a bounded queue, a thread that writes the queue to one file after
-//! the other, and the finished files.
+//! Buffers predictions before they are written to the tables: a bounded queue, a thread that writes the queue
+//! to a series of files, and the finished files.
 
 use std::collections::VecDeque;
 use std::fs::{self, File, OpenOptions};
@@ -29,7 +29,7 @@ use super::resolved_rules::RulesCache;
 use starling_serving::inference_log::{CaptureEntry, CaptureSink};
 use starling_serving::register_metrics::RegisterMetrics;
 
-/// Most bytes of requests and answers that may wait in the queue.
+/// Most bytes of requests and responses that may wait in the queue.
 const WAITING_BYTES_MAX: u64 = 64 << 20;
 /// After the first entry, the thread waits this long for more.
 const GATHER: Duration = Duration::from_millis(10);
@@ -155,7 +155,7 @@ impl Journal {
 
     fn put(&self, noted: Queued, told: Option<Ack>) {
         let (bytes, count) = match &noted {
-            // Its caller limits its memory.
+            // The caller limits the memory of a group.
             Queued::Group(group) => (0, group.len()),
             Queued::Captured(captured) => (captured.bytes(), 1),
             Queued::Built(entries) => {
@@ -213,12 +213,12 @@ impl Journal {
         pieces_in(&self.folder)
     }
 
-    /// Finished files whose predictions may be in no table, those that were put aside included.
+    /// Finished files whose predictions may be in no table, those that were quarantined included.
     pub(super) fn left(&self) -> io::Result<Vec<PathBuf>> {
         left_in(&self.folder)
     }
 
-    /// Puts a file aside that cannot be written to the tables, so that later files are not blocked. The file
+    /// Quarantines a file that cannot be written to the tables, so that later files are not blocked. The file
     /// stays on disk so that the cause can be found.
     pub(super) fn quarantine(&self, piece: &Path, reason: &impl std::fmt::Display) -> io::Result<()> {
         let count = read(&fs::read(piece)?.into()).flat_map(joined_rows::split).count() as u64;
@@ -314,7 +314,7 @@ struct Encoded {
     content: Vec<u8>,
     told: Vec<Ack>,
     needs_sync: bool,
-    /// Number of predictions, answers of shadows, rewards and labels in it.
+    /// Number of predictions, shadow predictions, rewards and labels in it.
     count: u64,
 }
 
@@ -490,7 +490,7 @@ pub(super) fn pieces_in(folder: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(pieces)
 }
 
-/// The finished files in a folder, and those that were put aside.
+/// The finished files in a folder, and those that were quarantined.
 pub(super) fn left_in(folder: &Path) -> io::Result<Vec<PathBuf>> {
     let mut left = pieces_in(folder)?;
     for file in fs::read_dir(folder)? {
@@ -538,7 +538,7 @@ pub fn erase(piece: &Path, mut is_meant: impl FnMut(&Entry) -> bool) -> io::Resu
     Ok(gone)
 }
 
-/// Whether the file was put aside, so that its rows will never be in a table.
+/// Whether the file was quarantined, so that its rows will never be in a table.
 pub fn is_put_aside(piece: &Path) -> bool {
     piece.extension().is_some_and(|extension| extension == ASIDE)
 }

@@ -23,7 +23,8 @@ pub struct FeedbackEntries {
 
 impl FeedbackEntries {
     /// Prepares the entries for the items, which may be about the models for which `is_allowed` returns true. Also
-    /// returns the items for the judges of rewards. There, an item that needs no judge is replaced by its answer.
+    /// returns the items to evaluate as rewards. Among them, an item that needs no evaluation is replaced by its
+    /// result.
     pub fn prepare(
         items: Vec<Result<ParsedFeedback, Receipt>>,
         state: &State,
@@ -55,7 +56,7 @@ impl FeedbackEntries {
         (Self { entries }, judged)
     }
 
-    /// Completes the entries with the answers to the items.
+    /// Completes the entries with the results of the items.
     pub fn finish(self, answers: &[Receipt]) -> Vec<Entry> {
         let complete = |(index, mut entry): (usize, OneOf)| {
             let answer @ &Receipt { verdict, .. } = answers.get(index)?;

@@ -1,4 +1,4 @@
-//! What drift needs to know about the outputs of a model's versions.
+//! Describes the outputs of a model's versions for drift detection.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ impl LoggedOutputs {
         outputs
     }
 
-    /// Of a picked element, only its own class counts.
+    /// If one element is selected, only its class counts.
     pub fn add_version(&mut self, label: &str, outputs: &[OutputClasses]) {
         for output in outputs {
             let classes = output

@@ -18,7 +18,7 @@ use super::node_log::InferenceLogInner;
 use crate::resources::all_of;
 use crate::resources::document::spec_of;
 
-/// The cluster notices the silence of a node within this time.
+/// The cluster notices an unresponsive node within this time.
 const NOTICED_WITHIN: Duration = Duration::from_mins(1);
 const NAMED_MAX: usize = 3;
 
@@ -36,7 +36,7 @@ struct LostRows {
     index: LogIndex,
 }
 
-/// The rows of one model that a question reads.
+/// The rows of one model that a query reads.
 #[derive(Debug, Clone)]
 struct Read {
     period: Period,
@@ -45,7 +45,7 @@ struct Read {
 }
 
 impl InferenceLogInner {
-    /// Returns the note for a question about these models and this period. The copies must be up to date.
+    /// Returns the note for a query about these models and this period. The copies must be up to date.
     pub(super) fn note_on_losses(&self, models: &[&str], period: &Period) -> Option<String> {
         let state = self.consensus.applied().state;
         let journal_lasts = self.config.interval * 2 + NOTICED_WITHIN;
@@ -155,7 +155,7 @@ mod tests {
         WallTime::from_unix_micros((minute * MINUTE).cast_unsigned())
     }
 
-    /// Last heard at minute 30, and removed at log index 100.
+    /// Last seen at minute 30, and removed at log index 100.
     fn loss(node: u64) -> Loss {
         Loss {
             node_id: NodeId::new(node),

@@ -1,5 +1,5 @@
-//! The inference log. A `Capture` declares what is kept. The predictions are written to a journal
-//! after the answer, and a separate process writes them to tables.
+//! The inference log. A `Capture` declares what is kept. The predictions are written to a journal after the
+//! response, and a separate process writes them to tables.
 //!
 //! ```text
 //! request ──► logger ──► journal ──► pieces ──► starling record-work ──► Delta tables ──► SQL

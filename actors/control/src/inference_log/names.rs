@@ -1,6 +1,6 @@
 //! Matches the names in `drop` and `hash`. Upper and lower case, spaces and punctuation may differ, as
-//! everywhere. If several names match equally well, all of them are meant, because recorded data cannot be
-//! taken back. Pure.
+//! everywhere. If several names match equally well, all of them count as matches, because recorded data
+//! cannot be taken back. Pure.
 
 use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
@@ -12,7 +12,7 @@ use starling_tensors::names::{forms, letters};
 /// SQL tables that are not those of a model. A model with one of these names is queried in double quotes.
 pub const BUILT_IN_TABLES: [&str; 4] = ["predictions", "feedback", "shadows", "events"];
 
-/// Returns the names of a version's inputs or outputs that are meant.
+/// Returns the names of a version's inputs or outputs that match.
 pub fn matching<'a>(declared: &[String], names: impl Iterator<Item = &'a str>) -> HashSet<&'a str> {
     let mut meant = HashSet::new();
     if declared.is_empty() {
@@ -52,7 +52,7 @@ pub(super) fn with_bound_inputs(declared: &[String], schema: &RequestSchema) -> 
     declared.iter().chain(bound.map(|binding| &binding.input.name)).cloned().collect()
 }
 
-/// Whether a single name is meant, such as that of a parameter, which each caller may spell differently.
+/// Whether a single name matches, such as that of a parameter, which each caller may spell differently.
 pub fn is_match(declared: &[String], name: &str) -> bool {
     NameSet::new(declared).has(name)
 }

@@ -1,5 +1,5 @@
-//! Keeps the inference log on one node: sets what is captured, has the journal written to the tables, and has
-//! queries answered.
+//! Runs the inference log on one node: configures what is logged, flushes the journal to the tables, and runs
+//! queries.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
@@ -67,9 +67,9 @@ pub struct InferenceLogConfig {
 pub struct InferenceLogQuery {
     pub sql: String,
     pub format: AnswerFormat,
-    /// File for the answer.
+    /// File for the result.
     pub out: PathBuf,
-    /// Whether the caller may see all rows of the tables that models share: rewards, and answers of shadows.
+    /// Whether the caller may see all rows of the tables that models share: rewards, and shadow predictions.
     pub sees_all: bool,
     /// False if an error is stored, and not shown to the user who sent the query.
     pub may_quote: bool,
@@ -83,7 +83,7 @@ pub struct QueryInfo {
     pub rows: u64,
     /// Name and type of each column.
     pub columns: Vec<(String, String)>,
-    /// Warnings about rows that the answer may lack.
+    /// Warnings about rows that the result may lack.
     pub notes: Vec<String>,
 }
 
@@ -121,16 +121,16 @@ pub(super) struct InferenceLogInner {
     pub(super) stamped_micros: AtomicU64,
     /// Whether this node has begun its handover, and takes no further rows.
     pub(super) is_sealed: AtomicBool,
-    /// Held while a background is fetched. A damaged one would look lost.
+    /// Held while a background is fetched. A corrupt one would look lost.
     pub(super) fetching: Mutex<()>,
     /// Held from reading the rows for a background until the log names it.
     pub(super) sampling: Mutex<()>,
 }
 
-/// Reason why a query has no answer.
+/// Reason why a query has no result.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InferenceLogError {
-    /// The query is wrong.
+    /// The query is invalid.
     #[error("{0}")]
     Mistake(String),
     /// There is no inference log that could be queried.
@@ -241,8 +241,8 @@ impl InferenceLog {
         Ok(Self { record, tasks: Arc::new(tasks) })
     }
 
-    /// Answers a query about the models for which `is_allowed` returns true. The answer includes everything
-    /// that any node has answered until now. Returns the number of rows, and notes about missing data.
+    /// Runs a query about the models for which `is_allowed` returns true. The result includes everything that
+    /// any node has served until now. Returns the number of rows, and notes about missing data.
     pub async fn query(
         &self,
         question: InferenceLogQuery,
@@ -410,7 +410,8 @@ impl InferenceLogInner {
         self.journal.dropped()
     }
 
-    /// Writes this node's journal, and copies the chosen tables of the others. This node's place comes first.
+    /// Writes this node's journal, and copies the chosen tables of the others. This node's location comes
+    /// first.
     pub(super) async fn bring_up_to_date(&self, choice: &TableChoice, notes: &mut Vec<String>) -> Copied {
         if let Err(error) = self.write().await {
             notes.push(format!("the newest predictions of this node are missing: {error}"));

@@ -124,7 +124,7 @@ impl PeerRecord for PeerRecordService {
     ) -> Result<Response<Self::FetchFileStream>, Status> {
         let record = self.record()?;
         let FetchRecordFileRequest { path, copy_of } = request.into_inner();
-        // Backgrounds stand beside the tables, and also where a bucket has these.
+        // Background data is stored next to the local tables, even if the tables are in a bucket.
         let is_background = Path::new(&path).starts_with(BACKGROUNDS);
         let tables = match copy_of {
             0 if is_background => Some(record.folder.clone()),
@@ -234,7 +234,7 @@ pub(super) async fn list_copies(peers: &Peers, node: NodeId) -> Result<Stamps, S
     }
 }
 
-/// Asks another node for the decisions whose rows are to be forgotten.
+/// Asks another node for the decisions whose rows are to be erased.
 pub(super) async fn find(
     peers: &Peers,
     node: NodeId,

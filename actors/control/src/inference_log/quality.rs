@@ -54,7 +54,7 @@ pub struct VersionToCompare {
     /// The label of the version.
     pub version: String,
     pub ordinal: u64,
-    /// It is a remote version whose service must get nothing but requests.
+    /// Whether this is a remote version whose service must get only live requests.
     pub has_side_effects: bool,
     /// The version's file or folder on this node, with its registered signature, or the reason why it cannot be
     /// replayed.

@@ -36,7 +36,7 @@ pub(super) type LoggedForms = HashMap<String, LoggedForm>;
 
 pub(super) struct ResolvedRules {
     /// Whether one request may contain several rows. This also holds for models in which rows change each other's
-    /// answers.
+    /// predictions.
     pub(super) has_rows: bool,
     pub(super) dropped: NameSet,
     pub(super) hashed: NameSet,

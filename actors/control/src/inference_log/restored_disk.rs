@@ -1,7 +1,7 @@
 //! Finds out that this node has started from an older state of its disk, such as a snapshot.
 //!
-//! A node marks each change of its tables on its disk, and tells the voters. If one of them knows of a later change than
-//! the disk does, the node takes back what other members have copied since, and the Raft log gets a note.
+//! A node marks each change of its tables on its disk, and notifies the voters. If one of them knows of a later change
+//! than the disk does, the node takes back what other members have copied since, and the Raft log gets a note.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -29,7 +29,7 @@ use super::transfer::{CopyError, client};
 const MARK: &str = "mark";
 /// Folder with the marks of other members.
 const MARKS: &str = "marks";
-/// File with the starts about which not all voters have been asked, and their highest number.
+/// File with the starts that have not been checked with all voters, and the limit on their number.
 const STARTS: &str = "starts";
 const STARTS_MAX: usize = 16;
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -48,13 +48,13 @@ pub(super) struct DiskHistory {
 struct Changes {
     /// `None` until the disk has a mark.
     last: Option<CopyStamp>,
-    /// The starts about which not all voters have been asked.
+    /// The starts that have not been checked with all voters.
     unchecked: Vec<Start>,
-    /// Those that were from an older disk, until the Raft log has a note about them.
+    /// The starts from an older disk, until the Raft log has a note about them.
     older: Vec<Start>,
 }
 
-/// On the newest state of a disk, there is no change between these two.
+/// If the disk is up to date, there is no change between these two stamps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Start {
     last_change: CopyStamp,
@@ -171,7 +171,7 @@ impl InferenceLogInner {
         }
     }
 
-    /// Tells each voter the last change. Runs until the node stops.
+    /// Sends the last change to each voter. Runs until the node stops.
     pub(super) async fn tell_changes(self: Arc<Self>) {
         let mut told = BTreeMap::new();
         let mut pause = self.config.interval;
@@ -184,7 +184,7 @@ impl InferenceLogInner {
             let (mut untold, _) = self.others();
             untold.retain(|node| voters.contains(node) && told.get(node) != Some(&change));
             told.extend(self.tell(untold, change).await.into_iter().map(|(node, _)| (node, change)));
-            // A voter that was away at the start may be the first to know better.
+            // A voter that was away at the start may be the first to know of a later change.
             if !self.disk.state.lock().older.is_empty() {
                 let _writing = self.writing.lock().await;
                 self.report_older_disk().await;

@@ -167,13 +167,14 @@ impl InferenceLogInner {
                 }
                 // A lookup's cache has a lifetime of its own, but a probe's request has none.
                 Store::Caches => in_memory(&|model, _| inference.drop_probe_requests(model)),
-                // It has values only while they wait for another node, and drops the rest after `feedback_horizon`.
+                // The feedback journal has values only while they wait for another node, and drops the rest after
+                // `feedback_horizon`.
                 Store::FeedbackJournal => {}
                 // These go with their predictions: see `OutcomeRetention`.
                 Store::Feedback => tables.push((REWARDS.to_owned(), None)),
                 Store::Labels => tables.extend(cutoffs.keys().map(|model| (labels_table(model), None))),
                 Store::Shadows => tables.push((SHADOWS.to_owned(), by_model(cutoffs))),
-                // A background lasts as long as its version, so that explanations can be reproduced.
+                // Background data is kept as long as its version, so that explanations can be reproduced.
                 Store::Backgrounds => {}
                 Store::Predictions => {
                     tables.extend(

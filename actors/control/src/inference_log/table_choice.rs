@@ -18,7 +18,7 @@ impl TableChoice {
         Self::Only(tables.into_iter().map(Into::into).collect())
     }
 
-    /// A model's predictions, and everything that they are judged by.
+    /// A model's predictions, and everything that is needed to evaluate them.
     pub(super) fn for_quality_of(model: &str) -> Self {
         Self::only([model, &labels_table(model), REWARDS, SHADOWS])
     }
@@ -47,14 +47,14 @@ impl TableChoice {
     }
 }
 
-/// The table that a file belongs to; `None` for a file beside the tables.
+/// The table that a file belongs to; `None` for a file outside any table.
 pub(super) fn table_of(path: &str) -> Option<&str> {
     let labels = labels_table("");
     let start = if path.starts_with(&labels) { labels.len() } else { 0 };
     Some(&path[..start + path[start..].find('/')?])
 }
 
-/// The other tables hold rewards, labels and answers of shadows.
+/// The other tables hold rewards, labels and shadow predictions.
 pub(super) fn is_of_model(table: &str) -> bool {
     !table.starts_with('_')
 }

@@ -10,21 +10,21 @@ use starling_engine::thread_priority::Priority;
 use super::node_log::{InferenceLogError, InferenceLogInner, work};
 use super::worker_protocol::LogWork;
 
-/// Most pieces for one process. If a process fails, only its own pieces are repeated.
+/// Most journal files for one process. If a process fails, only its own journal files are repeated.
 const PIECES_AT_ONCE: usize = 16;
-/// A piece is put aside if the process fails this often with that piece alone.
+/// A journal file is quarantined if the process fails this often with that journal file alone.
 const TRIES_MAX: u32 = 3;
 
 #[derive(Debug, Default)]
 pub(super) struct WriterState {
-    /// Number of writes since the tables were last tidied.
+    /// Number of writes since the tables were last compacted.
     pub(super) commits: u32,
-    /// A piece of the journal that could not be written to the tables, and the number of tries.
+    /// A journal file that could not be written to the tables, and the number of tries.
     stuck: Option<(PathBuf, u32)>,
 }
 
 impl WriterState {
-    /// Counts a try, and tells whether it was the last one for this piece.
+    /// Counts a try, and tells whether it was the last one for this journal file.
     fn is_hopeless(&mut self, piece: &Path) -> bool {
         let tries = self.stuck.take().filter(|(stuck, _)| stuck == piece).map_or(0, |(_, tries)| tries) + 1;
         self.stuck = Some((piece.to_owned(), tries));
@@ -48,7 +48,7 @@ impl InferenceLogInner {
         }
     }
 
-    /// After this, the tables contain everything that was answered here before the call.
+    /// After this, the tables contain everything that was served here before the call.
     pub(super) async fn write(&self) -> Result<(), InferenceLogError> {
         self.bring(FlushReason::Read).await
     }
@@ -85,7 +85,8 @@ impl InferenceLogInner {
                     }
                     writing.commits += 1;
                 }
-                // Either one of the pieces or the disk is the cause, so the pieces are tried one by one.
+                // Either one of the journal files or the disk is the cause, so the journal files are tried
+                // one by one.
                 (Err(_), [_, _, ..]) => at_once = 1,
                 (Err(error @ (InferenceLogError::Mistake(_) | InferenceLogError::Died(_))), [piece])
                     if occasion == FlushReason::Timer && writing.is_hopeless(piece) =>
@@ -122,7 +123,7 @@ impl InferenceLogInner {
 /// Why the journal is written to the tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum FlushReason {
-    /// Only these failures count as tries of a piece, because queries may repeat within seconds.
+    /// Only these failures count as tries of a journal file, because queries may repeat within seconds.
     Timer,
     /// A query, an erasure or a handover needs the rows.
     Read,

@@ -29,7 +29,8 @@ pub(super) const LIST_BYTES_MAX: usize = 32 << 20;
 const LISTED_WITHIN: Duration = Duration::from_secs(30);
 /// Time for the next chunk of a file.
 const CHUNK_WITHIN: Duration = Duration::from_secs(30);
-/// A transfer starts again if the tables are tidied or erased from meanwhile. It keeps the data files that it has.
+/// A transfer starts again if the tables are compacted or erased from meanwhile. It keeps the data files that it
+/// has.
 const TRIES_MAX: usize = 3;
 pub(super) const DELTA_LOG: &str = "_delta_log";
 /// The content of this file changes while its name stays the same.
@@ -76,7 +77,7 @@ pub(super) fn client(peers: &Peers, node: NodeId) -> Result<PeerRecordClient<Pee
 }
 
 /// Makes the chosen tables in `folder` equal to those of `node` as `holder` has them. The files `kept` stay. If `holder`
-/// is that node, they include everything that it has answered until now. Returns their listing.
+/// is that node, they include everything that it has served until now. Returns their listing.
 pub(super) async fn fetch_tables(
     peers: &Peers,
     (holder, node): (NodeId, NodeId),

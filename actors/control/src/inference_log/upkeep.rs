@@ -23,7 +23,7 @@ const TIDY_EVERY: Duration = Duration::from_hours(1);
 const RETRY_AFTER: Duration = Duration::from_mins(5);
 /// A prediction is in its journal at most this long after its response, also if a stream holds it back.
 const LOGGED_WITHIN: Duration = Duration::from_mins(2);
-/// After this many writes the tables are tidied, because each write adds a file to each table.
+/// After this many writes the tables are compacted, because each write adds a file to each table.
 const COMMITS_MAX: u32 = 20;
 /// `starling status` shows a failure after this many in a row.
 const FAILURES_SHOWN: u32 = 3;
@@ -39,7 +39,7 @@ pub(super) struct Upkeep {
 }
 
 impl Upkeep {
-    /// Empty unless it fails again and again.
+    /// Empty unless maintenance fails repeatedly.
     pub(super) fn problem(&self) -> String {
         let (count, reason) = &*self.failures.lock();
         if *count >= FAILURES_SHOWN { reason.clone() } else { String::new() }
@@ -170,7 +170,8 @@ impl InferenceLogInner {
         self.upkeep.while_copies_stay(stay, &LogWork::Tidy { place, tables, outcomes }).await
     }
 
-    /// Deletes the files of interrupted transfers, and the expired entries of the journal's files that were put aside.
+    /// Deletes the files of interrupted transfers, and the expired entries of the journal's files that were
+    /// quarantined.
     async fn delete_leftovers(&self, cutoffs: &Cutoffs) -> Result<(), InferenceLogError> {
         if let Ok(_transferring) = self.transferring.try_lock() {
             self.drop_incoming()?;

@@ -1,4 +1,4 @@
-//! The orders that a node gives to the process that works on its record, and the replies.
+//! The requests that a node sends to the inference log's worker process, and the replies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ use super::quality::QualityWork;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum LogWork {
-    /// Write pieces of the journal to tables.
+    /// Write journal files to tables.
     Write {
         /// Files of the journal, the oldest first.
         pieces: Vec<PathBuf>,
@@ -39,7 +39,7 @@ pub enum LogWork {
         /// Tables that the query may use.
         tables: TablePaths,
         format: AnswerFormat,
-        /// File for the answer.
+        /// File for the result.
         out: PathBuf,
         /// False if an error is stored, and not shown to the user who sent the query.
         may_quote: bool,
@@ -47,7 +47,7 @@ pub enum LogWork {
         #[serde(default)]
         keeps_nan: bool,
     },
-    /// Find the decisions whose rows are to be forgotten.
+    /// Find the decisions whose rows are to be erased.
     Find {
         name: String,
         /// Paths of the tables with this name.
@@ -74,7 +74,7 @@ pub enum LogWork {
         name: String,
         which: RowFilter,
     },
-    /// Take rows out of an answer, with the inputs of a version.
+    /// Extract rows from a query result, with the inputs of a version.
     TakeCases {
         /// Parquet file with whole rows.
         rows: PathBuf,
@@ -126,7 +126,8 @@ impl LogWork {
             .find_map(|remote| remote.secret_file.as_deref())
     }
 
-    /// None of this work is idle, because all of it must finish on a busy node, and much of it holds a lock.
+    /// None of this work runs at idle priority, because all of it must finish on a busy node, and much of it
+    /// holds a lock.
     pub fn priority(&self) -> Priority {
         match self {
             Self::Write { priority, .. } => *priority,
@@ -187,7 +188,7 @@ pub struct RowFilter {
     pub hash_key: Vec<u8>,
 }
 
-/// Decisions that are to be forgotten, on one node or on several.
+/// Decisions that are to be erased, on one node or on several.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MatchedDecisions {
@@ -213,7 +214,7 @@ pub struct MatchedRequest {
     /// The number of matching rows; 0 from an earlier release.
     #[serde(default)]
     pub count: u64,
-    /// For those that a ranking has returned, the hash by which labels name them.
+    /// For the rows that a ranking has returned, the hash by which labels name them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub item_keys: BTreeMap<u32, String>,
 }
@@ -254,7 +255,7 @@ pub struct TablePaths {
 
 /// Table of rewards. Tables that belong to no model begin with a character that no model's name begins with.
 pub const REWARDS: &str = "_feedback";
-/// Table of the answers of shadows.
+/// Table of the shadow predictions.
 pub const SHADOWS: &str = "_shadows";
 
 /// Table of a model's labels, as far as the table of rewards cannot describe them.
@@ -307,7 +308,7 @@ pub struct PredictionDrift {
     pub factor: Option<f64>,
     /// Number of predictions from the last day.
     pub rows: u64,
-    /// What has changed most, or why the factor is not known. It may quote a class.
+    /// Describes the largest change, or why the factor is not known. It may quote a class.
     pub description: String,
 }
 
@@ -322,14 +323,14 @@ impl PredictionDrift {
 pub enum LogWorkReply {
     /// The work is done.
     Done {
-        /// Number of rows that were found or deleted, or of pieces that were written.
+        /// Number of rows that were found or deleted, or of journal files that were written.
         rows: u64,
-        /// Name and type of each column in the answer to a query.
+        /// Name and type of each column in the result of a query.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         columns: Vec<(String, String)>,
     },
     Looked(DriftResult),
-    /// Long work gets on. Another reply follows.
+    /// A long task is making progress. Another reply follows.
     Working,
     /// There is no table to query.
     NothingRecorded {

@@ -1,4 +1,4 @@
-//! Looks after all jobs on the leader: finds the nodes that can work, and writes the next steps to the log.
+//! Reconciles all jobs on the leader: finds the nodes that can work, and writes the next steps to the log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -65,7 +65,7 @@ impl Controller for JobController {
         let healthy = state.members.iter().map(|member| member.node_id);
         let knows_all = knows_places(healthy.filter(|node| problem(&health, *node).is_none()), &reports);
         let state = Arc::clone(state);
-        // Looking after many jobs takes a while, and Raft must not wait.
+        // Reconciling many jobs takes a while, and Raft must not wait.
         tokio::task::spawn_blocking(move || decide(&state, &workers, knows_all, now)).await.unwrap_or_else(
             |panic| {
                 tracing::error!(%panic, "jobs could not be looked after; trying again");
@@ -75,7 +75,7 @@ impl Controller for JobController {
     }
 }
 
-/// Returns the healthy members that have reported and may use at least one place.
+/// Returns the healthy members that have reported and may use at least one storage location.
 pub(super) fn worker_nodes(state: &State, reports: &[NodeReport], health: &ClusterHealth) -> Vec<WorkerNode> {
     let worker = |report: &NodeReport| {
         let member = state.members.get(NodeId::new(report.node_id))?;

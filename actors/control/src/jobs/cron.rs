@@ -192,7 +192,7 @@ mod tests {
             let mut last = at(begin);
             let mut next = None;
             let mut runs = Vec::new();
-            // The leader looks every ten minutes.
+            // The leader checks every ten minutes.
             for minutes in (0..72 * 60).step_by(10) {
                 let due = due(&job, last, at(begin) + minutes.minutes());
                 if let Some(run) = due.run {

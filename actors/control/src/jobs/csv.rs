@@ -5,7 +5,7 @@ use serde::Deserialize;
 
 use crate::resources::OneOrMany;
 
-/// The form of CSV files, where it is not left to be recognised.
+/// The format of CSV files. Settings that are left out are detected.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Csv {
@@ -18,13 +18,13 @@ pub struct Csv {
     /// Whether the first line has the names of the columns.
     #[serde(default)]
     pub names: Option<bool>,
-    /// Whether quotes hold a text together, or are part of it.
+    /// Whether quotes enclose a string, or are part of it.
     #[serde(default)]
     pub quotes: Option<bool>,
     /// Such as `windows-1252`.
     #[serde(default)]
     pub encoding: Option<String>,
-    /// Further words for a missing value.
+    /// Further strings that mark a missing value.
     #[serde(default)]
     pub missing: Option<OneOrMany>,
     /// The name of the sheet to read from a workbook.

@@ -79,8 +79,7 @@ fn is_topic(rest: &str) -> bool {
         .is_some_and(|(brokers, topic)| !brokers.is_empty() && !topic.is_empty() && !topic.contains('/'))
 }
 
-/// Whether a node that may use `place` may also use this address, which must be the place itself or lie in
-/// it.
+/// Whether a node that may use `place` may also use this address, which must be that location or below it.
 pub fn covers(place: &str, address: &str) -> bool {
     let place = place.trim_end_matches('/');
     address.strip_prefix(place).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))

@@ -78,7 +78,7 @@ pub(super) fn first_decision(assignment: &Assignment, partition: u32, model_id: 
     }
 }
 
-/// Decides the fate of the folder with this name.
+/// Decides whether the predictions in the folder with this name are logged.
 pub fn batch_fate(applied: &AppliedState, folder: &str) -> AttemptOutcome {
     let [uid, run, partition, token] = folder.split('-').collect::<Vec<_>>()[..] else {
         return AttemptOutcome::Discard;

@@ -69,41 +69,42 @@ pub const PARTITIONS_SINCE: FeatureLevel = FeatureLevel::new(18);
 const OUTPUT_TYPES_SINCE: FeatureLevel = FeatureLevel::new(19);
 const CAPTURE_SINCE: FeatureLevel = FeatureLevel::new(14);
 
-/// Rows of files through a model into a folder or table.
+/// Batch or stream inference: scores rows with a model, and writes the predictions to a folder, table or
+/// topic.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Job {
     /// The model.
     pub model: String,
-    /// Its version; else the one with the largest weight when a run starts.
+    /// The version. Default: the one with the largest weight when a run starts.
     #[serde(default)]
     pub version: Option<String>,
     /// Files, patterns or folders of Parquet, Avro, CSV or JSON lines: `s3://…`, `gs://…`, `az://…`, or an
     /// absolute path that several nodes share. `{date}`, `{yesterday}`, `{year}`, `{month}`, `{day}` and
     /// `{hour}` stand for the time of the run.
     pub from: OneOrMany,
-    /// Of a database, `db://NAME`: what is read, in its own SQL.
+    /// For a database (`db://NAME`): the query that selects the rows, in the database's SQL dialect.
     #[serde(default)]
     pub query: Option<String>,
-    /// A folder or Delta table, written alike, or a table of a database, `db://NAME/TABLE`. Segments such as
-    /// `dt={date}` at its end name one partition.
+    /// A folder or Delta table, addressed as in `from`, or a table of a database, `db://NAME/TABLE`. Segments
+    /// such as `dt={date}` at its end name one partition.
     pub to: String,
-    /// How answers are written: as Parquet, unless a table is there already.
+    /// The output format. Default: Parquet, unless a table already exists.
     #[serde(default)]
     pub format: Option<Format>,
     /// The partition columns of the Delta table, if the job creates it.
     #[serde(default)]
     pub partition_by: Option<Vec<String>>,
-    /// Treatment of answers that are there. A job with a schedule has to say it.
+    /// What to do with existing output. Required for a job with a schedule.
     #[serde(default)]
     pub write: Option<Write>,
-    /// Columns that stay beside the answers: all, unless it is said.
+    /// Input columns that are copied to the output. Default: all.
     #[serde(default)]
     pub keep: Option<Vec<String>>,
     /// Write the predictions of each successful run to the model's inference log, with the columns in `keep`.
     #[serde(default)]
     pub capture: Option<bool>,
-    /// By input, the columns that feed it.
+    /// The columns that feed each input.
     #[serde(default)]
     pub map: BTreeMap<String, OneOrMany>,
     /// Request parameters for a Python or MLflow model, the same for all rows.
@@ -121,53 +122,54 @@ pub struct Job {
     /// Columns of text files that are text, whatever they look like.
     #[serde(default)]
     pub text: Vec<String>,
-    /// How CSV files are written, where it is not seen.
+    /// The format of CSV files, if it cannot be detected.
     #[serde(default)]
     pub csv: Csv,
     /// Only files that no earlier run has scored.
     #[serde(default)]
     pub only_new: bool,
-    /// More rows that cannot be scored end a run: 1,000 unless it is said.
+    /// A run fails if more rows than this cannot be scored. Default: 1,000.
     #[serde(default)]
     pub max_errors: Option<u64>,
-    /// When runs start by themselves, as cron has it: `0 3 * * *` is every night at three.
+    /// A cron schedule for runs: `0 3 * * *` is every night at three.
     #[serde(default)]
     pub schedule: Option<String>,
     /// The time zone of the schedule and the placeholders, such as `Europe/Berlin`. Default: UTC.
     #[serde(default)]
     pub time_zone: Option<String>,
-    /// Runs that no node was there to start in time.
+    /// What to do with scheduled runs that no node could start in time.
     #[serde(default)]
     pub if_missed: IfMissed,
-    /// Runs that are due before the last one is over.
+    /// What to do with runs that are due before the previous one has ended.
     #[serde(default)]
     pub if_running: IfRunning,
-    /// Of a topic: whether each message is answered once, or perhaps twice and sooner.
+    /// For a topic: exactly-once delivery, or at-least-once with lower latency.
     #[serde(default)]
     pub delivery: Delivery,
-    /// Of a topic: what its messages are.
+    /// For a topic: the format of its messages.
     #[serde(default)]
     pub values: Values,
-    /// Of a topic: the part of each message that is the row, such as `after` or `payload.after` in those of Debezium.
-    /// Its deletion is one of the answer too.
+    /// For a topic: the part of each message that is the row, such as `after` or `payload.after` in those of
+    /// Debezium. If the row is deleted, its prediction is deleted too.
     #[serde(default)]
     pub value: Option<String>,
-    /// Where a topic is read first: `earliest`, `latest`, or a time such as `2026-12-21T08:00:00Z`. What was
-    /// committed goes before all of them; `committed` alone is as `earliest`.
+    /// Where a topic is read first: `earliest`, `latest`, or a time such as `2026-12-21T08:00:00Z`. Committed
+    /// offsets take precedence; without any, `committed` acts like `earliest`.
     #[serde(default)]
     pub start: Option<String>,
-    /// The topic for messages that cannot be answered: that of the answers, with `.dead-letters` after it.
+    /// The topic for messages that cannot be scored. Default: the output topic with the suffix
+    /// `.dead-letters`.
     #[serde(default)]
     pub dead_letters: Option<String>,
-    /// Of a topic: what happens while a feature store fails. By default the stream waits.
+    /// For a topic: what happens while a feature store fails. By default the stream waits.
     #[serde(default)]
     pub on_outage: Option<OnOutage>,
-    /// A run that takes longer is late, which the signal `jobLate` says.
+    /// A run that takes longer is late, which the signal `jobLate` reports.
     #[serde(default)]
     pub finish_within: Option<ManifestDuration>,
 }
 
-/// How answers are written.
+/// The output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[allow(missing_docs)]
@@ -179,26 +181,26 @@ pub enum Format {
     Delta,
 }
 
-/// Treatment of answers that are there.
+/// What to do with existing output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum Write {
-    /// They stay.
+    /// The existing output is kept.
     Append,
-    /// They go, once the new ones are whole.
+    /// The existing output is replaced once the new output is complete.
     Replace,
     /// The run fails.
     Fail,
 }
 
-/// How sure it is that a message is answered once.
+/// The delivery guarantee of a stream.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum Delivery {
-    /// For whoever reads `read_committed`; an answer comes some 50 ms later.
+    /// Exactly once for consumers that use `read_committed`. It adds about 50 ms of latency.
     #[default]
     ExactlyOnce,
-    /// After a failure some are answered again.
+    /// After a failure, some messages are scored again.
     AtLeastOnce,
 }
 
@@ -206,7 +208,7 @@ pub enum Delivery {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum OnOutage {
-    /// It tries again until the store answers.
+    /// The stream retries until the store responds.
     Wait,
     /// Inputs that have a default get it.
     Default,
@@ -216,34 +218,34 @@ pub enum OnOutage {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum Values {
-    /// Rows as objects, or requests of the Open Inference Protocol; each answer is of the same kind.
+    /// Rows as objects, or requests of the Open Inference Protocol; each response has the same format.
     #[default]
     Json,
     /// The contents of the only input, and those of all outputs.
     Tensors,
 }
 
-/// Runs that no node was there to start in time.
+/// What to do with scheduled runs that no node could start in time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum IfMissed {
-    /// The last of those that were missed starts as soon as it can.
+    /// The latest missed run starts as soon as possible.
     #[default]
     Run,
-    /// The next one starts when it is its time.
+    /// Missed runs are skipped, and the next one starts on schedule.
     Skip,
 }
 
-/// Runs that are due before the last one is over.
+/// What to do with runs that are due before the previous one has ended.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum IfRunning {
-    /// It waits.
+    /// The new run waits.
     #[default]
     Wait,
-    /// It is left out.
+    /// The new run is skipped.
     Skip,
-    /// The one before it is cancelled.
+    /// The previous run is cancelled.
     Cancel,
 }
 
@@ -323,7 +325,7 @@ pub fn dead_letters(to: &str, given: Option<&str>) -> String {
     given.map_or_else(|| format!("{topic}.dead-letters"), str::to_owned)
 }
 
-/// Whether a stream would read its own answers or dead letters.
+/// Whether a stream would read its own predictions or dead letters.
 pub fn reads_own_output(from: &str, to: &str, given: Option<&str>) -> bool {
     let brokers = to.rsplit_once('/').map_or(to, |(brokers, _)| brokers);
     from == to || from == format!("{brokers}/{}", dead_letters(to, given))

@@ -20,8 +20,8 @@ use crate::lookups::LookedUpColumns;
 /// The node's settings for jobs.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct JobsConfig {
-    /// Folders, buckets and other places that jobs may use on this node. If there are none, the node takes no
-    /// work.
+    /// Folders, buckets and other locations that jobs may use on this node. If there are none, the node takes
+    /// no work.
     pub places: Vec<String>,
     /// Files with the connection settings of databases, by the name of the database.
     pub databases: BTreeMap<String, PathBuf>,
@@ -101,7 +101,7 @@ pub enum WorkerTask {
     Score(ScoreTask),
     /// Makes the output of the run visible.
     Commit {
-        /// The names under which it was written.
+        /// The names under which the output was written.
         pieces: Vec<String>,
         plan: Option<EncodedPlan>,
         /// Whether the output is empty because a condition with the run's time has selected nothing.
@@ -132,15 +132,15 @@ pub struct ScoreTask {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct StreamReport {
-    /// Messages answered since the process began, dead letters included.
+    /// Messages processed since the process began, dead letters included.
     pub messages: u64,
     /// Dead letters among them.
     pub dead: u64,
-    /// Messages answered per second, measured since the last report.
+    /// Messages processed per second, measured since the last report.
     pub per_second: u64,
     /// Messages that wait in the partitions that this node reads.
     pub lag: u64,
-    /// Time from a message's own timestamp to its committed answer, for the last messages.
+    /// Time from a message's own timestamp to its committed prediction, for the last messages.
     pub latency_ms: u64,
     /// Partitions that this node reads.
     pub partitions: Vec<i32>,
@@ -174,9 +174,9 @@ pub enum TaskOutput {
     Planned {
         plan: EncodedPlan,
         parts: u32,
-        /// Number of rows; `None` if the files do not tell.
+        /// Number of rows; `None` if the files do not record it.
         rows: Option<u64>,
-        /// Describes for people which columns feed which inputs.
+        /// Describes for users which columns feed which inputs.
         fed: String,
         /// Whether the plan holds the destination.
         has_target: bool,

@@ -3,7 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Number of processes that may die over one partition. The log has room for the pieces that they leave.
+/// Number of processes that may crash on one partition. The Raft log can list the output chunks that they
+/// leave.
 const DEATHS_MAX: u32 = 50;
 /// Number of processes in a row that may die before the model gets a row.
 const DEATHS_AT_ONCE_MAX: u32 = 3;
@@ -20,7 +21,7 @@ pub struct RowRange {
     pub is_poison_row: bool,
 }
 
-/// The rows of a partition that are left, and the pieces that are written.
+/// The rows of a partition that are left, and the output chunks that are written.
 #[derive(Debug, Default)]
 pub(super) struct RowRanges {
     part: u32,
@@ -44,7 +45,7 @@ impl RowRanges {
         self.left.last().copied()
     }
 
-    /// Name of a piece. The same rows get the same name from every process.
+    /// Name of an output chunk. The same rows get the same name from every process.
     pub(super) fn name(&self, range: RowRange) -> String {
         let to = range.to.map_or_else(|| "end".to_owned(), |to| to.to_string());
         format!("{:04}-{}-{to}", self.part, range.from)

@@ -13,12 +13,12 @@ pub use super::logged_attempts::LoggedAttempt;
 pub use super::plan::PlanRef;
 use super::protocol::{BegunStream, StreamReport};
 
-/// Most parts of one run. Each of them takes up room in the log.
+/// Most parts of one run. Each of them takes up space in the log.
 pub const PARTITIONS_MAX: u64 = 1_000;
 /// Number of ended runs that the log keeps for each job, besides those with a caller's id.
 pub const RUNS_KEPT: usize = 10;
 
-/// Follows the principal in `why`. The Raft log has it as the only sign that a person has cancelled a run.
+/// Follows the principal in `why`. The Raft log has it as the only sign that a user has cancelled a run.
 pub const CANCELLED_IT: &str = " cancelled it";
 /// Begins the `why` of a cancelled run that only records a period which the schedule has skipped.
 pub(super) const SKIPPED: &str = "it was skipped";
@@ -44,7 +44,7 @@ pub struct Run {
     /// See [`super::periods::period_of`]. Empty until the run begins.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub period: String,
-    /// Id of the run that has taken the place of this one.
+    /// Id of the run that has replaced this one.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub replaced_by: String,
     /// Whether a retry has found that the input is no longer that of the plan.
@@ -78,7 +78,8 @@ pub struct Run {
     /// Number of failed tries to plan or commit.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub tries: u32,
-    /// Whether a process has died while it planned or committed. Its model may have, over the rows of the trial.
+    /// Whether a process has died while it planned or committed. The model may have crashed it on the
+    /// calibration rows.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_died: bool,
     /// Label of the version that scores all rows of the run.
@@ -95,10 +96,10 @@ pub struct Run {
     pub plan: Option<PlanRef>,
     #[serde(default, skip_serializing_if = "is_zero")]
     pub parts: u32,
-    /// Number of rows to read; `None` if the files do not tell.
+    /// Number of rows to read; `None` if the files do not record it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expected_rows: Option<u64>,
-    /// Describes for people which columns feed which inputs.
+    /// Describes for users which columns feed which inputs.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub fed: String,
     /// Rows that were scored. Set when the run ends.
@@ -135,7 +136,7 @@ impl Run {
         self.state == RunStage::Cancelled && self.why.starts_with(SKIPPED)
     }
 
-    /// Whether a person has cancelled the run.
+    /// Whether a user has cancelled the run.
     pub fn is_waived(&self) -> bool {
         self.state == RunStage::Cancelled && self.why.ends_with(CANCELLED_IT)
     }
@@ -160,13 +161,13 @@ pub enum RunStage {
     Planning,
     /// Nodes score the parts.
     Scoring,
-    /// All parts are scored. A node makes the answers visible.
+    /// All parts are scored. A node makes the predictions visible.
     Committing,
-    /// All answers are visible.
+    /// All predictions are visible.
     Done,
-    /// The run has failed, and no answers are visible.
+    /// The run has failed, and no predictions are visible.
     Failed,
-    /// The run was cancelled, and no answers are visible.
+    /// The run was cancelled, and no predictions are visible.
     Cancelled,
 }
 
@@ -196,7 +197,7 @@ pub struct Partition {
     /// The node that scores the part; `None` if the part waits or is done.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on: Option<Assignee>,
-    /// Names of the written pieces; empty until the part is done.
+    /// Names of the written output chunks; empty until the part is done.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pieces: Vec<String>,
     /// The attempt whose predictions go into the inference log. Set when the part is done, if the job has `capture`.
@@ -251,7 +252,7 @@ impl UnknownCategories {
 }
 
 impl Partition {
-    /// Whether the answers are written.
+    /// Whether the predictions are written.
     pub fn is_done(&self) -> bool {
         !self.pieces.is_empty()
     }

@@ -35,7 +35,7 @@ use crate::inference_log::batch_logs;
 use crate::lookups::LookedUpColumns;
 use crate::worker_process::{self, ProcessError};
 
-/// A process that is silent for this long is ended. A single run of a large model may take a while.
+/// A process that prints nothing for this long is ended. A single run of a large model may take a while.
 const SILENT_MAX: Duration = Duration::from_hours(1);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const PROPOSE_AGAIN: Duration = Duration::from_secs(1);

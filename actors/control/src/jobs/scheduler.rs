@@ -42,7 +42,7 @@ pub(super) struct ParsedJob {
     /// Label and digest of the version that a new run would use, or the reason why there is none.
     pub version: Result<(String, String), String>,
     pub runs: Vec<StoredRun>,
-    /// That of the cluster.
+    /// The cluster's feature level.
     pub level: FeatureLevel,
 }
 
@@ -61,7 +61,7 @@ impl ParsedJob {
 #[derive(Debug, Clone)]
 pub(super) struct WorkerNode {
     pub assignee: Assignee,
-    /// Folders, buckets and other places that jobs may use on this node.
+    /// Folders, buckets and other locations that jobs may use on this node.
     pub places: Vec<String>,
     /// Whether the node takes no new work, because its memory is full or because it is being drained.
     pub is_full: bool,
@@ -84,7 +84,7 @@ struct Scheduled {
     last: String,
     /// Revision of the document with the schedule.
     revision: u64,
-    /// The schedule and its zone. Another one starts anew.
+    /// The schedule and its zone. If they change, this state is reset.
     #[serde(default)]
     schedule: String,
 }
@@ -208,7 +208,7 @@ fn scheduled_runs(parsed: &ParsedJob, now: SchedulerTime) -> Vec<DetailUpdate> {
     let DueRuns { latest: Some(latest), run, .. } = cron::due(job, last, now.wall) else { return Vec::new() };
     let mut updates = vec![note(latest)];
     let Some(at) = run else { return updates };
-    // A backfill neither takes the place of the scheduled run, nor is cancelled by it.
+    // A backfill neither replaces the scheduled run, nor is cancelled by it.
     let going =
         Vec::from_iter(runs.iter().filter(|run| !run.run.state.is_over() && run.run.asked.is_empty()));
     let mut due = Some(Run { at: format_time(at), is_dated: true, ..Run::default() });
@@ -256,7 +256,7 @@ pub fn new_run(job: &Resource, id: &str, at: Timestamp) -> DetailUpdate {
     set_detail(job, run_name(id), LogIndex::default(), &run)
 }
 
-/// Cancels a run because a person asked for it.
+/// Cancels a run at a user's request.
 pub fn cancel_run(job: &Resource, stored: &StoredRun, reason: &str) -> DetailUpdate {
     if stored.run.state.is_over() {
         let run = Run { state: RunStage::Cancelled, why: reason.to_owned(), ..stored.run.clone() };

@@ -92,7 +92,7 @@ pub fn decide(
         let would_fail_again = earlier.bad_rows > job.errors_max()
             || has_only_bad_rows(known)
             || known.parts.values().any(|part| part.part.is_permanent);
-        // An earlier release would resume without a look at the input.
+        // An earlier release would resume without checking the input.
         if can_resume && !would_fail_again && (level >= PARTITIONS_SINCE || earlier.has_begun_commit) {
             let asked = StoredRun { run: Run { asked: run.asked, ..earlier.clone() }, ..known.clone() };
             return start(&known.id, resume(resource, &asked, level));

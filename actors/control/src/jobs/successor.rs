@@ -1,5 +1,5 @@
-//! Gives a run that needs a new plan a successor. Pieces are named by their run, and a paused worker may still write those
-//! of the old plan. Pure.
+//! Replaces a run that needs a new plan with a new run. Output chunks are named by their run, and a paused worker may
+//! still write those of the old plan. Pure.
 
 use jiff::Timestamp;
 use starling_domain::LogIndex;

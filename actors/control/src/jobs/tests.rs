@@ -320,7 +320,7 @@ fn a_stream_begins_by_itself_on_every_node_and_is_never_given_up() {
         pauses.push(log.seconds - ended - 1);
     }
     assert_eq!(pauses, [0, 5, 20, 80, 80, 80]);
-    // A stream that a person has ended does not begin again.
+    // A stream that a user has ended does not begin again.
     let cancelled = cancel_run(&log.job, &runs_of(&log.job)[0], "ops cancelled it");
     log.take(vec![cancelled]);
     assert_eq!(log.look(), 0);

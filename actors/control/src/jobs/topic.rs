@@ -13,7 +13,7 @@ fn is_name(text: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&text.len()) && !matches!(text, "." | "..") && text.chars().all(is_allowed)
 }
 
-/// Checks the address of a topic for answers. The text of an error follows the name of the field.
+/// Checks the address of a topic for predictions. The text of an error follows the name of the field.
 pub fn check_target(address: &str) -> Result<(), String> {
     locations::check(address)?;
     let name = address.rsplit('/').next().unwrap_or_default();
@@ -30,7 +30,7 @@ pub fn check_source(address: &str) -> Result<(), String> {
     if address.contains("/^") { locations::check(address) } else { check_target(address) }
 }
 
-/// Checks `deadLetters`. `to` is the address of the topic for answers.
+/// Checks `deadLetters`. `to` is the address of the topic for predictions.
 pub(super) fn check_dead_letters(given: &str, to: &str) -> Result<(), String> {
     if is_name(given) {
         return Ok(());

@@ -37,7 +37,7 @@ pub(super) struct FeastClient {
     pools: Vec<Pool>,
     /// When a reply of the server was last written to the node's log.
     logged_at: Mutex<Option<Instant>>,
-    /// An entity of a call that succeeded. It tells an id that fails from a server that does.
+    /// An entity of a call that succeeded. It distinguishes a failing id from a failing server.
     answered: Mutex<Option<Entity>>,
 }
 

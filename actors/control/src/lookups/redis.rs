@@ -25,7 +25,8 @@ pub(super) struct RedisClient {
     timestamp_field: Option<String>,
     links: Vec<watch::Receiver<Link>>,
     connector: Arc<Connector>,
-    /// An id whose key could be read. It tells a key that is forbidden from a user who may read nothing.
+    /// An id whose key could be read. It distinguishes a key that is forbidden from a user who may read
+    /// nothing.
     readable: OnceLock<EntityId>,
 }
 

@@ -222,7 +222,7 @@ impl LookupStore {
         let first_failure = rows.iter().find_map(|row| row.as_ref().err());
         let counter = first_failure.and_then(|failure| match failure {
             ReadFailure::Failed(_) => Some(&self.metrics.errors),
-            // An impatient caller says nothing about the store.
+            // A timeout from a caller's short deadline does not count against the store.
             ReadFailure::Late => (wait == longest).then_some(&self.metrics.timeouts),
         });
         if let Some((counter, failure)) = counter.zip(first_failure) {
@@ -283,7 +283,7 @@ pub(super) fn of_core<T>(items: &[T], core: Option<usize>) -> Result<&T, String>
         .ok_or_else(|| "it has no connection".to_owned())
 }
 
-/// A row without any value is a miss, because Redis and Feast do not tell it apart from an unknown id.
+/// A row without any value is a miss, because Redis and Feast do not distinguish it from an unknown id.
 pub(super) fn row_of(values: impl Iterator<Item = Option<StoredValue>>) -> StoredRow {
     let values: Arc<[Option<StoredValue>]> = values.collect();
     if values.iter().all(Option::is_none) { StoredRow::Missing(NOT_FOUND) } else { StoredRow::Found(values) }

@@ -1,4 +1,4 @@
-//! `comparison` in manifests: when a shadow's answer counts as equal to the live one.
+//! `comparison` in manifests: when a shadow's prediction counts as equal to the live one.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use starling_domain::routes::shadows::{Agreement, Comparison};
 use super::envelope::or_word;
 use super::values::{Nano, Portion};
 
-/// Conditions under which two answers count as the same.
+/// Conditions under which two predictions count as the same.
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 #[schemars(untagged)]
@@ -32,7 +32,7 @@ pub enum ComparisonForm {
 pub enum AgreementForm {
     /// The same bytes.
     Exact {},
-    /// In each row, the greatest number is at the same place.
+    /// In each row, the greatest number is at the same index.
     TopOne {},
     /// Each number is near the live one.
     Tolerance {

@@ -30,7 +30,7 @@ struct Metadata {
 }
 
 /// Returns the name and the `spec` of a document. `written` is the same document, with numbers and booleans as
-/// the texts in the file.
+/// the strings in the file.
 pub fn read<Spec: DeserializeOwned>(document: &Value, written: &Value) -> Parsed<(String, Spec)> {
     let whole: Whole<Spec> = reader::read(document, written)?;
     Ok((whole.metadata.name.0, whole.spec))

@@ -1,4 +1,5 @@
-//! `fence` in manifests. Behind a fence, a change of the route is in force on all nodes or on none.
+//! `fence` in manifests. A fence is an atomic traffic switch: a route change takes effect on all nodes or on
+//! none.
 
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -17,7 +18,7 @@ impl Words for WhenCutOff {
 #[schemars(untagged)]
 pub enum Fence {
     Object {
-        /// What a node does while it is cut off from the cluster.
+        /// What a node does while it is partitioned from the cluster.
         when_cut_off: Option<Word<WhenCutOff>>,
     },
     Otherwise(Stands),

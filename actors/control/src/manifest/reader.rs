@@ -26,7 +26,7 @@ const EXAMPLES: &[&str] = &[
     "webhook: https://example.org/rollouts",
 ];
 
-/// Reads a document. `written` is the same document, with numbers and booleans as the texts in the file.
+/// Reads a document. `written` is the same document, with numbers and booleans as the strings in the file.
 pub fn read<'a, T: Deserialize<'a>>(document: &'a Value, written: &'a Value) -> Parsed<T> {
     reader::read(document, written).map_err(|error| {
         let name = error.path.rsplit('.').next();

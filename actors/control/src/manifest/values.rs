@@ -1,4 +1,4 @@
-//! Types of single values in manifests: texts, words, numbers and percentages.
+//! Types of single values in manifests: strings, keywords, numbers and percentages.
 
 use std::borrow::Cow;
 use std::fmt::Display;
@@ -20,7 +20,7 @@ pub use crate::resources::shown;
 use crate::suggestions::did_you_mean;
 use crate::units::parse_bytes;
 
-/// A text as it is written, even where YAML sees a number or a truth value: `1.10`, `no`.
+/// A string as it is written, even where YAML sees a number or a boolean: `1.10`, `no`.
 #[derive(Debug)]
 pub struct Text<T = String>(pub T);
 
@@ -44,7 +44,7 @@ impl<T> JsonSchema for Text<T> {
     }
 }
 
-/// Values that have a word each.
+/// Types whose values are written as keywords.
 pub trait Words: Copy + 'static {
     const WORDS: &'static [(&'static str, Self)];
 }
@@ -93,7 +93,7 @@ fn words<T: Words>() -> Vec<&'static str> {
     T::WORDS.iter().map(|(word, _)| *word).collect()
 }
 
-/// A whole number, such as 1000.
+/// An integer, such as 1000.
 #[derive(Debug, Clone, Copy, Deserialize, JsonSchema)]
 #[schemars(with = "u64", extend("type" = ["integer", "string"]))]
 pub struct Count(pub u64);
@@ -116,7 +116,7 @@ macro_rules! value {
 }
 
 value! {
-    /// A part of all, such as 10%. A bare number counts percents.
+    /// A share, such as 10%. A bare number is a percentage.
     Portion(PartsPerMillion), Value as ["string", "number"], portion
 }
 value! {
@@ -148,7 +148,7 @@ value! {
     Size(u64), Value as ["string", "integer"], size
 }
 value! {
-    /// How far back a gate looks: a time, or stage for the whole stage.
+    /// The time window of a gate: a duration, or stage for the whole stage.
     Window(Millis), String as "string", window
 }
 value! {
@@ -165,7 +165,7 @@ pub fn parse<T: FromStr<Err: Display>>(text: &str) -> Parsed<T> {
     text.parse::<T>().map_err(FieldError::custom)
 }
 
-/// Puts the place of a value before the path of its error.
+/// Prefixes the path of an error with the location of its value.
 pub fn at<T>(place: &str, value: Parsed<T>) -> Parsed<T> {
     value.map_err(|error| error.below(place))
 }

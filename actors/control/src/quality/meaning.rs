@@ -30,7 +30,7 @@ impl Meaning {
         } else {
             Purpose::Classification { positive: positive.as_deref() }
         };
-        // A setting may also name an output of whole numbers, or one in another spelling.
+        // A setting may also name an output of integers, or one in another spelling.
         let scores = match (quality.score_name(), choose_score(outputs, known, None, purpose)) {
             (Some(score), _) => vec![score.to_owned()],
             (None, Ok(score)) => vec![outputs[score.output].name.clone()],

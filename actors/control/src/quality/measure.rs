@@ -77,7 +77,7 @@ impl KnownVersion {
     }
 }
 
-/// Tells the query about the versions. A score that is named by its class becomes an output and a class, because
+/// Adds the versions to the query. A score that is named by its class becomes an output and a class, because
 /// versions may have that in different columns.
 fn add_versions(query: &mut QualityQuery, quality: &Quality, versions: &[KnownVersion]) {
     let meanings = versions.iter().map(|version| Meaning::new(quality, &version.outputs, &version.classes));

@@ -153,7 +153,7 @@ pub struct LabelSource {
     /// differ.
     #[serde(default)]
     pub pick: Option<LabelPick>,
-    /// The form of CSV files, as in a batch job.
+    /// The format of CSV files, as in a batch job.
     #[serde(default)]
     pub csv: Option<Csv>,
     /// Columns of text files that are text, whatever they look like.

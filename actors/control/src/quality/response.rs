@@ -19,7 +19,7 @@ const NO_VALUE: &str = "(none)";
 /// The purpose of the confidence intervals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Confidence {
-    /// 95% intervals, for people to read.
+    /// 95% intervals, for users to read.
     Report,
     /// 99.9% for all versions and segments together (Bonferroni), so that many segments cause no more false alerts
     /// than one.
@@ -87,7 +87,7 @@ pub fn from_report(
     }
 }
 
-/// Says what became of the labels, such as `1200 read, 1200 matched, …`. `number` formats a count.
+/// Summarizes how the labels were used, such as `1200 read, 1200 matched, …`. `number` formats a count.
 pub fn label_account(response: &QualityResponse, number: impl Fn(u64) -> String) -> Option<String> {
     let labels = response.labels?;
     let always = [

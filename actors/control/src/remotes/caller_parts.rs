@@ -1,4 +1,4 @@
-//! Chooses the parts of a request for which a format has a place. Pure.
+//! Selects the parts of a request that a remote service's format can carry. Pure.
 
 use starling_engine::parameters::{ParameterMap, is_for_server};
 use starling_engine::remote::{BodyForm, CallerParts, RawBody};

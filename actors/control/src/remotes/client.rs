@@ -34,9 +34,9 @@ use crate::resources::connection::{Address, read_secret};
 const IDLE_MAX: Duration = Duration::from_secs(1);
 /// Shortest time between two replies of a failing service in the node's log.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
-/// Most calls at a time for the rows of one request, which leaves turns to other requests.
+/// Most calls at a time for the rows of one request, which leaves capacity to other requests.
 const ROWS_AT_ONCE_MAX: usize = 8;
-/// A failed call waits at most so long for the health check that tells whose fault it is.
+/// A failed call waits at most this long for the health check that shows whether the service is at fault.
 const VERDICT_WAIT_MAX: Duration = Duration::from_secs(2);
 const ONLY_BODIES: &str = "its format `json` passes on only plain JSON requests, and no tensors, streams, jobs, explanations, lookups or pass-through fields; those need a format such as `row` or `rows`";
 const JSON: &str = "application/json";
@@ -48,9 +48,9 @@ const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 pub(super) struct ServiceClient {
     name: String,
     pub spec: Remote,
-    /// That of the model.
+    /// The model's envelope.
     pub envelope: Option<Envelope>,
-    /// Drives the connections, apart from Raft's runtime.
+    /// Drives the connections, separately from Raft's runtime.
     runtime: Handle,
     answer_bytes_max: usize,
     calls: Semaphore,
@@ -115,7 +115,7 @@ impl ServiceClient {
         Some(format!("at {path}, {}", error.into_reason()))
     }
 
-    /// Asks the service now; calls that fail meanwhile share the answer. `None` if it has no health check.
+    /// Checks the service now; calls that fail meanwhile share the result. `None` if it has no health check.
     async fn is_healthy(&self, endpoint: &Endpoint) -> Option<bool> {
         if self.spec.health.is_none() && !self.spec.format.has_tensors() {
             return None;
@@ -326,7 +326,7 @@ impl ServiceClient {
         tensors::json_outputs(&response.body).map_err(wrong_answer)
     }
 
-    /// Waits for a turn, and adds the caller's query, deadline and trace.
+    /// Waits for a concurrency permit, and adds the caller's query, deadline and trace.
     async fn call(
         &self,
         endpoint: &Endpoint,
@@ -370,7 +370,7 @@ impl ServiceClient {
         sent.map(|response| response.body).map_err(|(outcome, _)| outcome.given(None))
     }
 
-    /// Sends once, to this address alone. An error comes with the service's words for the node's log.
+    /// Sends once, to this address alone. An error comes with the service's error message for the node's log.
     async fn send(
         &self,
         endpoint: &Endpoint,

@@ -1,4 +1,5 @@
-//! Reads the answer of a service with plain JSON: a value for each row, and the outputs in those values. Pure.
+//! Reads the response of a service with plain JSON: a value for each row, and the outputs in those values.
+//! Pure.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +17,7 @@ use super::spec::Format;
 
 const PREDICTIONS: &str = "predictions";
 const FIELDS_MAX: usize = 1_024;
-/// Most bytes of the values that stand beside the columns of an answer, after they are repeated for each row.
+/// Most bytes of the values outside the columns of a response, after they are repeated for each row.
 const REPEATED_BYTES_MAX: usize = 16 << 20;
 
 /// Returns a value for each row of one rebuilt call.
@@ -68,7 +69,7 @@ pub(super) fn relayed(
     RemoteAnswer { reply: Some(Box::new(reply)), is_rewritten, ..answer }
 }
 
-/// Whether the answer, or one of its fields, is a list of this length.
+/// Whether the response, or one of its fields, is a list of this length.
 fn has_entries(envelope: Option<&Envelope>, answer: &Value, length: usize) -> bool {
     let is_column = |value: &Value| value.as_array().is_some_and(|all| all.len() == length);
     unwrapped(envelope, answer.clone()).is_ok_and(|answer| {
@@ -115,7 +116,7 @@ fn unwrapped(envelope: Option<&Envelope>, answer: Value) -> Result<Value, &'stat
     value_at(&answer, path).cloned().ok_or("it lacks the path that `envelope.response` names")
 }
 
-/// Without `rows`, the whole answer is that for one row.
+/// Without `rows`, the whole response is that for one row.
 fn by_row(format: Format, mut answer: Value, rows: Option<usize>) -> Result<Vec<Value>, String> {
     let Some(rows) = rows else { return Ok(vec![answer]) };
     if rows == 0 {
@@ -156,7 +157,7 @@ pub(super) fn outputs_of(format: Format, rows: &[Value], call: &RemoteCall<'_>) 
     if call.expected.is_empty() {
         return guessed(format, rows, call.outputs);
     }
-    // An answer without any expected field may be an error, and must not become a row of gaps.
+    // A response without any expected field may be an error, and must not become a row of missing values.
     if !rows.iter().all(|row| call.expected.iter().any(|spec| cell(row, &spec.name).is_some())) {
         return RemoteAnswer::default();
     }

@@ -42,7 +42,7 @@ struct RowWriter<'a> {
     columns: Vec<(&'a RemoteInput, JsonWriter<'a>)>,
     /// Otherwise a row is the value of its only input.
     has_names: bool,
-    /// Take the place of the columns.
+    /// Already serialized rows, which are used instead of the columns.
     written: std::slice::Iter<'a, String>,
 }
 
@@ -78,7 +78,7 @@ impl<'a> RowWriter<'a> {
     }
 }
 
-/// A whole number keeps its form, also if a gap in another row has turned its column into floats.
+/// An integer keeps its form, also if a missing value in another row has turned its column into floats.
 fn write_cell(
     own: DataType,
     shape: &[i64],

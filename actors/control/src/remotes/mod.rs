@@ -1,4 +1,4 @@
-//! Services that answer remote versions: their documents, their clients, and the formats of their calls.
+//! Services that serve remote versions: their documents, their clients, and the formats of their calls.
 
 mod caller_parts;
 mod client;

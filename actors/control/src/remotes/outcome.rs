@@ -1,4 +1,4 @@
-//! Decides whose fault a failed call of a service is, by its codes. Pure.
+//! Classifies a failed call to a remote service by its status codes, to decide which side is at fault. Pure.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use super::spec::Format;
 use crate::http::{ErrorKind, HttpRejection};
 
 pub(super) const DEFAULT_RETRY_AFTER: Duration = Duration::from_secs(1);
-/// Triton says this with the status of an outage.
+/// Triton sends this message with the status of an outage.
 const QUEUE_IS_FULL: &str = "Exceeds maximum queue size";
 /// MLflow's traceback has the paths of its server.
 const STACK_TRACE: &str = "stack_trace";
@@ -34,7 +34,7 @@ impl Outcome {
         Self::Unclear { error: RunError::Failed(reason.into()), has_response: false }
     }
 
-    /// `is_healthy` is `None` if the service cannot be asked.
+    /// `is_healthy` is `None` if the service has no health check.
     pub(super) fn given(self, is_healthy: Option<bool>) -> RunError {
         match self {
             Self::Unclear { error, has_response } if !is_healthy.unwrap_or(has_response) => {
@@ -127,7 +127,7 @@ pub(super) fn wrong_answer(problem: String) -> RunError {
     RunError::Failed(format!("the service's answer is wrong: {problem}").into())
 }
 
-/// Has neither the service's address nor its words.
+/// Has neither the service's address nor its error message.
 fn described(failure: &ErrorKind) -> String {
     match failure {
         ErrorKind::Rejected(rejection) if rejection.status.is_redirection() => {

@@ -77,7 +77,7 @@ impl Remotes {
 }
 
 impl RemoteServices for Remotes {
-    /// The refusal does not tell whether another model has a service of this name.
+    /// The refusal does not reveal whether another model has a service of this name.
     fn find(&self, model: &str, name: &str) -> Result<Arc<dyn RemoteService>, String> {
         let state = self.consensus.applied().state;
         let document = all_of::<Remote>(&state).find(|it| it.key.name.as_str() == name);

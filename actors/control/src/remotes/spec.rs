@@ -38,7 +38,7 @@ pub struct Remote {
     /// The address that takes the requests, such as `http://fraud:8080/score`. One with a password or a query must be a
     /// secret.
     pub(super) url: Address,
-    /// The form of the requests and the responses.
+    /// The format of the requests and the responses.
     pub(super) format: Format,
     /// A path on the same server that answers a GET with a success while the service works, such as `/healthz`.
     pub(super) health: Option<String>,

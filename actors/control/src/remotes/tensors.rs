@@ -1,4 +1,4 @@
-//! The Open Inference Protocol as a client speaks it, over REST and gRPC. Pure.
+//! The client side of the Open Inference Protocol, over REST and gRPC. Pure.
 
 use std::fmt::Write;
 
@@ -130,7 +130,7 @@ impl ModelAddress {
         let mut body = Vec::with_capacity(GRPC_PREFIX_BYTES + message.encoded_len());
         body.put_u8(0);
         body.put_u32(message.encoded_len() as u32);
-        // A vector always has room.
+        // Encoding into a `Vec` cannot run out of space.
         let _ = message.encode(&mut body);
         (self.at(&format!("{GRPC_SERVICE}/{method}")), body.into())
     }

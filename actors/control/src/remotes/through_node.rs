@@ -65,8 +65,8 @@ pub fn output_from_wire(tensor: RemoteTensor) -> Option<(String, OutputColumn)> 
     fits.then(|| (tensor.name, OutputColumn::from_raw(data_type, tensor.shape, tensor.raw)))
 }
 
-/// The caller has sent all rows, so it may read the service's words. A failure of the rows is their fault, so that a
-/// table finds and names the row.
+/// The caller has sent all rows, so it may read the service's error message. A failure of the rows is their fault,
+/// so that a table finds and names the row.
 pub fn to_status(error: &RunError) -> Status {
     match error {
         RunError::Invalid(_) | RunError::WrongInput(_) | RunError::Declined(..) | RunError::Failed(_) => {

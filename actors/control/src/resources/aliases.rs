@@ -1,4 +1,4 @@
-//! Second names of fields. A field that has one carries `#[serde(alias = …)]`, and its struct
+//! Aliases of fields. A field that has one carries `#[serde(alias = …)]`, and its struct
 //! `#[schemars(transform = with_aliases)]`.
 
 use schemars::Schema;

@@ -31,7 +31,7 @@ pub trait Controller: Send + Sync + 'static {
     const INTERVAL: Duration;
 }
 
-/// Runs rounds without end while this node leads. If the leader dies, the next one decides anew.
+/// Runs rounds without end while this node leads. If the leader dies, the next one decides again.
 pub async fn run<C: Controller>(consensus: Consensus, controller: Arc<C>) {
     let mut applied = consensus.watch_applied();
     let mut status = consensus.watch_status();

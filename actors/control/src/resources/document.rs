@@ -1,4 +1,4 @@
-//! Reads documents as people write them, and converts them to the form that the log keeps.
+//! Reads documents as users write them, and converts them to the form that the log keeps.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::suggestions::did_you_mean;
 /// The only version so far.
 pub const API_VERSION: &str = "starling/v1";
 
-/// Everything that a person writes of a resource.
+/// The parts of a resource that a user writes.
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub(super) struct Manifest<Spec> {
@@ -56,7 +56,7 @@ pub struct Document {
 }
 
 impl Document {
-    /// Checks a document of one of the kinds. Ignores a `status`, because people edit the output of `get`.
+    /// Checks a document of one of the kinds. Ignores a `status`, because users edit the output of `get`.
     pub fn read(document: Value, kinds: &[KindInfo]) -> Result<Self, FieldError> {
         Self::read_as_written(document.clone(), &document, kinds)
     }

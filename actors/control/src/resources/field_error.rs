@@ -1,4 +1,4 @@
-//! Mistakes in documents, each with the path of its field.
+//! Validation errors in documents, each with the path of its field.
 
 use std::fmt::Display;
 
@@ -12,7 +12,7 @@ use crate::suggestions::did_you_mean_if_alike;
 pub struct FieldError {
     /// Path of the field, such as `spec.gates[0].errorRate.max`.
     pub path: String,
-    /// The mistake, in words that follow the path.
+    /// Describes the problem. The text follows the path in a message.
     pub problem: String,
     pub kind: FieldErrorKind,
 }
@@ -33,7 +33,7 @@ impl FieldError {
         Self { kind: FieldErrorKind::Missing, ..Self::new(path, "is missing") }
     }
 
-    /// Says that `name`, which stands at `path`, is not among the known names.
+    /// The error for a `name` at `path` that is not among the known names.
     fn unknown(path: String, name: &str, known: &[&str]) -> Self {
         if known.is_empty() {
             return Self::new(path, "is not known here: nothing is to be said here");
@@ -42,13 +42,13 @@ impl FieldError {
         Self::new(path, format!("is not known here; known are {}{meant}", known.join(", ")))
     }
 
-    /// Says that an object has a field twice, which only an alias makes possible.
+    /// The error for an object that has a field twice, which only an alias makes possible.
     fn twice(path: &str, released: &str) -> Self {
         let alias = alias_of(released).unwrap_or(released);
         Self::new(path, format!("has both `{alias}` and `{released}`, two names of one field; remove one"))
     }
 
-    /// Returns the error as the object or list sees it that has the value at `place`, such as `gates` or `[0]`.
+    /// Prefixes the error's path with `place`, the value's location in its parent, such as `gates` or `[0]`.
     pub fn below(mut self, place: &str) -> Self {
         let is_field = !self.path.is_empty() && !self.path.starts_with('[') && !place.is_empty();
         self.path = format!("{place}{}{}", if is_field { "." } else { "" }, self.path);

@@ -15,9 +15,9 @@ use crate::signals::{Monitored, Probe, Signal};
 /// The subject of a resource. It decides how much of it a token for some models sees.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Subject {
-    /// It is about no model, and every token sees all of it.
+    /// The resource is about no model, and every token sees all of it.
     Cluster,
-    /// Its document is about no model, but its status may speak of any.
+    /// The document is about no model, but the status may mention any.
     AnyModel,
     /// Tokens for none of these models see only its names, states and numbers.
     Models(Vec<String>),
@@ -62,7 +62,7 @@ pub trait Kind: DeserializeOwned + JsonSchema + Monitored {
 /// A checked document: its metadata, the `spec` in a few words, and the feature level that it needs.
 type Checked = (Metadata, String, FeatureLevel);
 
-/// A [`Kind`] without its type, for code that treats all kinds alike.
+/// A [`Kind`] without its type, for code that treats all kinds the same way.
 #[derive(Debug)]
 pub struct KindInfo {
     pub name: &'static str,

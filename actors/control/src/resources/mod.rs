@@ -1,5 +1,5 @@
-//! Resources that people declare in documents. Each kind has a typed struct, and all kinds are read, checked
-//! and looked after in the same way. See `design/internals/adding-a-resource-kind.md`.
+//! Resources that users declare in documents. Each kind has a typed struct, and all kinds are read, checked
+//! and reconciled in the same way. See `design/internals/adding-a-resource-kind.md`.
 
 pub mod aliases;
 pub(crate) mod connection;

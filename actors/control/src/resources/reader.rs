@@ -1,5 +1,5 @@
-//! Reads the values of a manifest with serde. A type that takes a text gets it as it is written, one that takes
-//! a number gets a number, and each error has the path of its field.
+//! Reads the values of a manifest with serde. A type that takes a string gets it as it is written, one that
+//! takes a number gets a number, and each error has the path of its field.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -55,7 +55,7 @@ fn convert(value: &mut Value, conversions: &mut HashMap<*const Value, Value>) {
     }
 }
 
-/// Reads a field as present even if nothing stands after its name, as in `stop:`.
+/// Reads a field as present even if nothing follows its name, as in `stop:`.
 pub fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> Result<Option<T>, D::Error> {
@@ -66,7 +66,7 @@ pub fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
 #[derive(Debug, Clone, Copy)]
 struct Field<'a> {
     value: &'a Value,
-    /// The same value, with numbers and booleans as the texts in the file.
+    /// The same value, with numbers and booleans as the strings in the file.
     written: &'a Value,
     /// `None` if the document is not stored.
     conversions: Option<&'a Conversions>,
@@ -298,7 +298,7 @@ impl<'de> SeqAccess<'de> for Items<'de> {
 /// A variant of an enum.
 struct Choice<'de> {
     variant: &'de str,
-    /// Place of the content below the value; empty if the content is the value itself.
+    /// Path of the content below the value; empty if the content is the value itself.
     place: &'de str,
     content: Field<'de>,
 }

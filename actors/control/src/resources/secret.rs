@@ -11,13 +11,13 @@ use serde_json::Value;
 /// Longest secret in a file.
 const SECRET_BYTES_MAX: u64 = 64 << 10;
 
-/// Found on each node that needs it, whenever it is needed.
+/// A secret, which each node reads whenever it needs it.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
 #[schemars(rename_all = "camelCase")]
 pub enum Secret {
-    /// In this variable of the node's environment.
+    /// The name of an environment variable on the node.
     Env(String),
-    /// In this file of the node, without the line's end.
+    /// The path of a file on the node. A trailing newline is ignored.
     File(PathBuf),
 }
 

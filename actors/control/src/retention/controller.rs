@@ -52,7 +52,7 @@ impl RetentionController {
         }
     }
 
-    /// `None` until every reachable node has said which versions it has loaded.
+    /// `None` until every reachable node has reported which versions it has loaded.
     fn complete_view(&self) -> Option<Arc<ReadinessView>> {
         let view = Arc::clone(&self.readiness.borrow());
         let health = self.peers.health().borrow().clone();

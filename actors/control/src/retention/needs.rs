@@ -23,7 +23,7 @@ pub(super) enum Need {
     Job(String),
     Automation(String),
     Manifest,
-    /// It is loaded or about to be, as it is while callers name it.
+    /// The version is loaded or about to be, for example because callers request it by name.
     Loaded,
     /// Without it, requests that still send this field would be refused.
     Field(String),
@@ -67,7 +67,7 @@ impl Uses {
             else {
                 continue;
             };
-            // Without the version of its newest run, it would push that one again.
+            // Without the version of its newest run, an automation would push that one again.
             let runs = automations::run::runs_of(resource);
             let newest = runs.iter().rev().find_map(|record| record.run.version.parse().ok());
             uses.add(

@@ -1,9 +1,9 @@
-//! Running rollouts that wait for a person to approve a stage or to promote the winner of an A/B test.
+//! Running rollouts that wait for a user to approve a stage or to promote the winner of an A/B test.
 //!
-//! Only the leader knows of them, because that depends on the counts of all nodes, and it lists them in its
-//! node report. The Raft log has no event for them. Their notification therefore belongs to the event that
-//! began the stage, and is deferred until the leader reports the rollout. Like any notification that is still
-//! unsent, it survives restarts and changes of the leader.
+//! Only the leader knows these rollouts, because that depends on the counts of all nodes, and it lists them
+//! in its node report. The Raft log has no event for them. Their notification therefore belongs to the event
+//! that began the stage, and is deferred until the leader reports the rollout. Like any notification that is
+//! still unsent, it survives restarts and changes of the leader.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ use crate::contacts::slack::escaped;
 
 pub(crate) type AwaitingApproval<'a> = BTreeMap<&'a str, &'a WaitingRollout>;
 
-/// The entry for the leader's report; `None` if the rollout needs no person.
+/// The entry for the leader's report; `None` if the rollout does not wait for a user.
 pub(super) fn to_report(rollout: &Rollout, plan: &RolloutPlan) -> Option<WaitingRollout> {
     let (reason, has_winner, has_obstacle) = match plan.needs_person.clone()? {
         ManualAction::Approval(reason) => (reason, false, false),
@@ -48,7 +48,7 @@ pub(crate) fn reported<'a>(state: &State, reports: &'a [NodeReport]) -> Awaiting
     all.filter(is_current).map(|waiting| (waiting.name.as_str(), waiting)).collect()
 }
 
-/// A notification for one receiver, which is sent if a stage of a rollout comes to wait for a person.
+/// A notification for one receiver, which is sent if a stage of a rollout comes to wait for a user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DeferredNotice {
     pub id: UnsentNotification,
@@ -57,8 +57,8 @@ pub(crate) struct DeferredNotice {
     stage: u32,
 }
 
-/// Returns the deferred notifications for events that begin a stage which a person has to end. These events
-/// cause no other notifications, so all places of their log entries are free.
+/// Returns the deferred notifications for events that begin a stage which a user has to end. These events
+/// cause no other notifications, so all notification indexes of their log entries are free.
 pub(crate) async fn deferred_by(
     records: &[HistoryRecord],
     state: &State,
@@ -194,7 +194,7 @@ mod tests {
         start(Strategy::Canary { to: "v2".parse().unwrap(), steps }, vec![max_error_rate(10_000)])
     }
 
-    /// Looks twice, as gates need it, and returns the texts that are sent then.
+    /// Evaluates the rollout twice, as gates require, and returns the messages that are then sent.
     fn sent(world: &mut World, deferred: &mut Vec<DeferredNotice>) -> Vec<String> {
         world.look();
         let plan = world.look();

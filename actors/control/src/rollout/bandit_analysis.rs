@@ -1,5 +1,5 @@
-//! Looks once at a bandit: estimates the worth of each arm, and decides which weights would be published and
-//! whether there is a winner. Pure.
+//! Evaluates a bandit once: estimates the mean reward of each arm, and decides which weights would be
+//! published and whether there is a winner. Pure.
 
 use std::collections::BTreeMap;
 

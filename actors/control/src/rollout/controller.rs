@@ -2,7 +2,7 @@
 //! are made in [`super::plan`]; the controller passes the counts of all nodes there, and proposes the
 //! commands.
 //!
-//! Each command names the revision that was looked at. So a step happens only once, whichever node leads and
+//! Each command names the revision that was evaluated. So a step happens only once, whichever node leads and
 //! whenever a leader dies.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -47,10 +47,10 @@ const PROPOSALS_MAX: usize = 16;
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 /// Shortest pause between two passes.
 const PAUSE: Duration = Duration::from_millis(20);
-/// A live node counts as unheard if it has not reported for this many of its intervals.
+/// A live node counts as unreported if it has not reported for this many of its intervals.
 const REPORTS_MISSED_MAX: u32 = 5;
 
-/// Looks at every rollout that is not over, while this node leads.
+/// Evaluates every active rollout while this node leads.
 pub struct RolloutController {
     pub(super) consensus: Consensus,
     peers: Peers,
@@ -65,8 +65,8 @@ pub struct RolloutController {
     metrics: Arc<RolloutMetrics>,
 }
 
-/// State that looks leave behind. Passes and reports need both parts, so one lock guards them: two locks
-/// could be taken in different orders and cause a deadlock.
+/// State that is kept between evaluations. Passes and reports need both parts, so one lock guards them: two
+/// locks could be taken in different orders and cause a deadlock.
 #[derive(Debug, Default)]
 struct SharedState {
     rounds: Rounds,
@@ -115,7 +115,7 @@ impl RolloutController {
                 shown = Some(Instant::now());
             }
             let leads = status.borrow_and_update().is_leader;
-            // A new leader may not have applied the end of a rollout yet. A look at it, without any counts,
+            // A new leader may not have applied the end of a rollout yet. Evaluating it, without any counts,
             // would replace the verdicts that it finished with.
             has_caught_up =
                 leads && (has_caught_up || self.consensus.linearize(PROPOSE_TIMEOUT).await.is_ok());
@@ -137,15 +137,15 @@ impl RolloutController {
         LOOK_AGAIN
     }
 
-    /// Looks at all rollouts that are due and proposes the next steps. Returns the time until the next one is
-    /// due.
+    /// Evaluates all rollouts that are due and proposes the next steps. Returns the time until the next one
+    /// is due.
     async fn pass(self: &Arc<Self>) -> Duration {
         let applied = self.consensus.applied();
         let at = Instant::now();
         let due = self.kept.lock().rounds.due(&applied.state, at);
         if !due.is_empty() {
             let this = Arc::clone(self);
-            // A thousand rollouts take a while, so the looks do not run on the threads of Raft.
+            // A thousand rollouts take a while, so the evaluations do not run on the threads of Raft.
             let looked = tokio::task::spawn_blocking(move || this.evaluate(&applied, &due, at)).await;
             match looked {
                 Ok(commands) => self.propose_all(commands).await,
@@ -184,8 +184,8 @@ impl RolloutController {
         looked.into_iter().filter_map(|looked| looked.plan.command).collect()
     }
 
-    /// Calls `use_view` with everything that looks depend on, and with the state that earlier looks left
-    /// behind.
+    /// Calls `use_view` with everything that evaluations depend on, and with the state that earlier
+    /// evaluations left behind.
     fn with_view<T>(
         &self,
         state: &State,
@@ -258,8 +258,8 @@ impl RolloutController {
         let command = Command::Rollout(command);
         let outcome = match self.consensus.propose(&principal, request_id, command, PROPOSE_TIMEOUT).await {
             Ok(_) => "taken",
-            // The rollout was changed in the meantime, or log time has not come far enough. The next look
-            // decides again.
+            // The rollout was changed in the meantime, or log time has not come far enough. The next
+            // evaluation decides again.
             Err(ProposeError::Rejected(reason)) => {
                 tracing::info!(%reason, "the step was not taken");
                 "refused"
@@ -289,7 +289,7 @@ impl RolloutController {
         Some(report)
     }
 
-    /// The numbers that gates have seen over time, on any node.
+    /// The values of gates over time. Available on any node.
     pub fn gate_store(&self) -> &GateHistoryStore {
         &self.gate_store
     }

@@ -1,4 +1,4 @@
-//! Turns a look into a report, with the counts and the estimates of each version.
+//! Turns the evaluation of a rollout into a report, with the counts and the estimates of each version.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,7 +57,7 @@ pub fn gate_reports(model: &Model, plan: &RolloutPlan) -> Vec<GateReport> {
     gates.chain(guardrails).collect()
 }
 
-/// A gate that must be looked at once more is inconclusive.
+/// A gate that must be evaluated once more is inconclusive.
 pub fn verdict_of(gate: &GateResult) -> GateVerdict {
     match gate.settled {
         _ if !gate.is_enforced() => GateVerdict::NotAsked,
@@ -67,7 +67,7 @@ pub fn verdict_of(gate: &GateResult) -> GateVerdict {
     }
 }
 
-/// For a guardrail, one look is enough.
+/// For a guardrail, one evaluation is enough.
 pub fn guardrail_verdict(guarded: &GuardrailResult) -> GateVerdict {
     match guarded.judgement.verdict {
         Verdict::Pass => GateVerdict::Pass,
@@ -150,7 +150,7 @@ fn difference(
     Some(ArmDifference { value, lower: finite(lower), upper: finite(upper), lift })
 }
 
-/// Once an experiment has finished, its ending counts, whatever rewards arrive later.
+/// Once an experiment has finished, its outcome counts, whatever rewards arrive later.
 fn winner(rollout: &Rollout, plan: &RolloutPlan) -> Option<Ordinal> {
     let control = plan.arms.experiment().filter(|look| look.control_wins()).map(|_| rollout.stable());
     match (&rollout.phase, &plan.arms) {

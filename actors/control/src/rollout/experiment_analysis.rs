@@ -1,5 +1,5 @@
-//! Looks once at an A/B test: compares each arm with the control, and draws the conclusion. Pure; the
-//! p-values of earlier looks are passed in.
+//! Evaluates an A/B test once: compares each arm with the control, and draws the conclusion. Pure; the
+//! p-values of earlier evaluations are passed in.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use super::guardrails::{GuardrailResult, sees_only_events, to_spec};
 use super::measures::Measures;
 use super::reward_scale::metric_of;
 
-/// The smallest p-values of all looks so far. The next look starts from them.
+/// The smallest p-values of all evaluations so far. The next evaluation starts from them.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct RunningPValues {
     arms: BTreeMap<Ordinal, RunningPValue>,
@@ -40,7 +40,7 @@ pub struct ExperimentAnalysis {
     pub outcome: ExperimentResult,
     /// Every guardrail for every arm but the control, arm by arm.
     pub guardrails: Vec<GuardrailResult>,
-    /// The p-values for the next look.
+    /// The p-values for the next evaluation.
     pub kept: RunningPValues,
 }
 
@@ -68,8 +68,8 @@ impl ExperimentAnalysis {
         self.guardrails.iter().filter(is_open).filter(move |guarded| better.contains(&guarded.version))
     }
 
-    /// Approximate number of units behind the rewards of an arm and of the control, if they are too few to
-    /// tell much.
+    /// Approximate number of units behind the rewards of an arm and of the control, if they are too few for a
+    /// reliable result.
     pub fn few_units(&self) -> Option<u64> {
         let known = self.outcome.arms.iter().filter_map(|result| match &result.comparison {
             Ok(comparison) => Some(comparison.units),
@@ -79,7 +79,8 @@ impl ExperimentAnalysis {
         known.min().filter(|units| *units < AsymptoticSequence::UNITS_MIN)
     }
 
-    /// Whether an arm and the control each have one reward again and again, which shows no variance.
+    /// Whether an arm and the control each have a constant reward, so that their variance cannot be
+    /// estimated.
     pub fn has_constant_rewards(&self) -> bool {
         self.outcome
             .arms
@@ -172,7 +173,7 @@ pub fn control_first(rollout: &Rollout) -> Vec<Ordinal> {
     std::iter::once(rollout.stable()).chain(others).collect()
 }
 
-/// Range of an arm's mean that is valid at every look; `None` if too little is known.
+/// Range of an arm's mean that is valid at every evaluation; `None` if too little is known.
 pub fn mean_interval(experiment: &Experiment, sums: &ArmSums) -> Option<(f64, f64)> {
     let alpha = alpha_of(experiment);
     let interval = match experiment.metric.kind {

@@ -1,5 +1,5 @@
-//! Explains why a request got its version. The choice is computed again from the id of the decision and the
-//! route of its epoch. For a routing key, any route can be used. Pure.
+//! Explains why a request got its version. The choice is computed again from the id of the decision and its
+//! route revision (epoch). For a routing key, any route can be used. Pure.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ pub struct ChosenVersion {
     pub label: String,
     /// Probability of this choice for a random key, from 0 to 1.
     pub propensity: f64,
-    /// The rollout that drew the version.
+    /// The rollout that assigned the version.
     pub rollout: Option<RolloutName>,
     /// Name of the arm, if the key takes part in the rollout.
     pub arm: Option<String>,
@@ -51,9 +51,9 @@ pub enum RoutingStep {
         /// Weights by the label of the version.
         weights: Vec<(String, PartsPerMillion)>,
     },
-    /// The request named its version; nothing was drawn.
+    /// The request named its version, so the traffic split was not used.
     Pinned,
-    /// The request does not have what the rule asks for.
+    /// The request does not meet the rule's conditions.
     RuleNotMet {
         /// Index of the rule, from 0.
         index: u16,
@@ -95,7 +95,7 @@ pub enum RoutingStep {
         /// Label of the version for keys that do not take part.
         stable: String,
     },
-    /// The version was drawn by weight.
+    /// The version was assigned by weight.
     Arm {
         bucket: Bucket,
         /// First bucket of the interval that contains the key's bucket.

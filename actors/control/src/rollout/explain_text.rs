@@ -1,4 +1,4 @@
-//! Describes the steps of an explanation for people.
+//! Formats the steps of a routing explanation for users.
 
 use std::fmt;
 

@@ -1,8 +1,8 @@
-//! Tells what the next step of a rollout waits for behind the fence of its route. Pure.
+//! Describes what a rollout's next step waits for during an atomic traffic switch (a fence). Pure.
 
 use starling_domain::Route;
 
-/// Returns the conditions in words; empty if every node uses the present weights.
+/// Returns a description of each condition; empty if every node uses the current weights.
 pub fn pending_conditions(route: Option<&Route>) -> Vec<String> {
     let Some((route, fence)) = route.and_then(|route| Some((route, route.fence.as_ref()?))) else {
         return Vec::new();

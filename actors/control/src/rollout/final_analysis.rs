@@ -1,5 +1,6 @@
-//! Keeps the result of a finished rollout. Request counts and streaks of verdicts live in memory, so a new look
-//! at a finished rollout would find its gates inconclusive. Its report shows the last look instead. Pure.
+//! Keeps the result of a finished rollout. Request counts and streaks of verdicts live in memory, so a new
+//! evaluation of a finished rollout would find its gates inconclusive. Its report shows the last evaluation
+//! instead. Pure.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use starling_proto::peer::last_look::{Gate, Version};
 use super::gate_history::{gates_of_plan, verdict_wire};
 use super::report::{GateNumbers, GateReport, GateVerdict, RolloutReport, VersionReport};
 
-/// `has_decided` says whether the look proposed a step.
+/// `has_decided` says whether the evaluation proposed a step.
 pub(super) fn from_report(report: &RolloutReport, has_decided: bool, unix_us: u64) -> LastLook {
     let of_plan = gates_of_plan(&report.rollout.spec);
     let gate = |report: &GateReport| {
@@ -53,9 +54,10 @@ pub(super) fn from_report(report: &RolloutReport, has_decided: bool, unix_us: u6
 }
 
 /// Replaces the gates in the report of a finished rollout, and the counts that nodes have lost since. If the
-/// last look is not known, the report has no gates; the reason and the evidence from the Raft log remain.
+/// last evaluation is not known, the report has no gates; the reason and the evidence from the Raft log
+/// remain.
 pub(super) fn restore(report: &mut RolloutReport, last: Option<&LastLook>) {
-    // If the leader died right after it had decided, this node may only have an earlier look.
+    // If the leader died right after it had decided, this node may only have an earlier evaluation.
     let was_decided_by_look = !report.rollout.evidence.is_empty();
     let Some(last) = last.filter(|last| last.has_decided || !was_decided_by_look) else {
         return report.gates.clear();
@@ -84,7 +86,8 @@ pub(super) fn restore(report: &mut RolloutReport, last: Option<&LastLook>) {
     }
 }
 
-/// Counts that nodes still have are more complete, because they include the requests after the last look.
+/// Counts that nodes still have are more complete, because they include the requests after the last
+/// evaluation.
 fn restore_counts(version: &mut VersionReport, kept: &Version) {
     if kept.requests > version.requests {
         version.requests = kept.requests;

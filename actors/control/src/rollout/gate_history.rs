@@ -1,4 +1,4 @@
-//! The numbers that the gates of rollouts have seen over time. Bounded; uses no clock and no network.
+//! Records the values of rollout gates over time. Bounded; uses no clock and no network.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,13 +16,13 @@ use super::rounds::PlannedRollout;
 
 /// Points that are kept of each gate and version.
 const POINTS_MAX: usize = 500;
-/// Most gates with a history, each counted once for each version that it looks at.
+/// Most gates with a history, each counted once for each version that it evaluates.
 const GATES_MAX: usize = 512;
-/// A gate that has seen nothing for this long makes room for a new one.
+/// A gate that has had no new point for this long may be evicted for a new one.
 const QUIET_US: u64 = 10 * 60 * 1_000_000;
-/// Most rollouts whose last look is kept: the finished ones in the state, and as many active ones.
+/// Most rollouts whose last evaluation is kept: the finished ones in the state, and as many active ones.
 const LAST_LOOKS_MAX: usize = 2 * FINISHED_KEPT_MAX;
-/// Takes the place of a gate's index for the difference between an arm of an A/B test and the control.
+/// Used instead of a gate's index for the difference between an arm of an A/B test and the control.
 const DIFFERENCE: u32 = u32::MAX;
 
 /// The log index that started the rollout, the index of the gate in [`gates_of_plan`], and the version.
@@ -50,8 +50,8 @@ pub struct GateSeries {
 }
 
 impl GateHistory {
-    /// Converts a time of this node's clock to the time at which a look is kept. That is later than all
-    /// earlier points. Otherwise the look would replace those of leaders with other clocks.
+    /// Converts a time of this node's clock to the time at which an evaluation is kept. That is later than
+    /// all earlier points. Otherwise the evaluation would replace those of leaders with other clocks.
     pub(super) fn time_of(&mut self, unix_us: u64) -> u64 {
         let newest = self.points.values().filter_map(|points| points.last()).map(|point| point.unix_us).max();
         let newest = self.last_looks.values().map(|look| look.unix_us).chain(newest).max();
@@ -64,7 +64,7 @@ impl GateHistory {
         unix_us + self.behind_us
     }
 
-    /// Adds the numbers of a look, unless a gate has none yet.
+    /// Adds the numbers of an evaluation, unless a gate has none yet.
     pub(super) fn add(&mut self, looked: &PlannedRollout, unix_us: u64) {
         let rollout = &looked.rollout;
         let plan = &looked.plan;
@@ -99,7 +99,7 @@ impl GateHistory {
         }
     }
 
-    /// Keeps the report of a look as the last one, and adds the differences of an A/B test.
+    /// Keeps the report of an evaluation as the last one, and adds the differences of an A/B test.
     pub(super) fn add_report(&mut self, report: &RolloutReport, has_decided: bool, unix_us: u64) {
         for arm in &report.versions {
             let Some(ArmDifference { value, lower, upper, .. }) = arm.difference else { continue };
@@ -109,7 +109,7 @@ impl GateHistory {
         self.keep(final_analysis::from_report(report, has_decided, unix_us));
     }
 
-    /// Keeps a look unless a newer one of its rollout is known. The oldest look makes room for it.
+    /// Stores an evaluation unless a newer one of its rollout is known. At the limit, the oldest is evicted.
     fn keep(&mut self, look: LastLook) {
         if self.last_looks.get(&look.started_at_index).is_some_and(|known| known.unix_us >= look.unix_us) {
             return;
@@ -134,7 +134,7 @@ impl GateHistory {
         arms.map(|((.., ordinal), points)| (Ordinal::new(*ordinal), points.clone())).collect()
     }
 
-    /// Takes over what another node knows. Older points of this node are kept.
+    /// Merges the points of another node. Older points of this node are kept.
     pub(super) fn merge(&mut self, theirs: GatePoints) {
         for Series { started_at_index, gate, ordinal, points } in theirs.series {
             self.extend((started_at_index, gate, ordinal), points);
@@ -161,8 +161,8 @@ impl GateHistory {
         *unsaved = from.min(*unsaved);
     }
 
-    /// Forgets the gate that has seen nothing for longest. Returns false if all have seen something lately:
-    /// they would take each other's place at every look.
+    /// Evicts the gate that has had no new point for longest. Returns false if all gates have recent points,
+    /// because they would then evict each other at every evaluation.
     fn make_room(&mut self, now_us: u64) -> bool {
         let newest = |points: &Vec<GatePoint>| points.last().map_or(0, |point| point.unix_us);
         let quiet = self.points.iter().map(|(key, points)| (newest(points), *key)).min();
@@ -182,7 +182,7 @@ impl GateHistory {
         series.collect()
     }
 
-    /// The points after a time, of the run that this log index started; 0: of all.
+    /// The points after a time, for the run that started at this log index. The index 0 selects all runs.
     pub(super) fn to_wire(&self, started_at_index: u64, after_unix_us: u64) -> GatePoints {
         let is_wanted = |run: u64| started_at_index == 0 || run == started_at_index;
         let wanted = self.points.keys().filter(|(run, ..)| is_wanted(*run));
@@ -212,8 +212,8 @@ impl GateHistory {
     }
 }
 
-/// All gates of a plan: its own, those of each stage, and the guardrails. One that several stages have is
-/// known by its first place.
+/// All gates of a plan: its own, those of each stage, and the guardrails. A gate that is in several stages is
+/// identified by its first index.
 pub(super) fn gates_of_plan(spec: &RolloutSpec) -> Vec<GateRequirement> {
     let of_stages = spec.stages().into_iter().flat_map(|stage| stage.gates);
     let guardrails = match &spec.strategy {

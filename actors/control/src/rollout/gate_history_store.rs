@@ -25,7 +25,7 @@ const COPY_EVERY: Duration = Duration::from_secs(30);
 /// Shortest time between two copies, which matters when many rollouts finish in a row.
 const COPY_PAUSE: Duration = Duration::from_secs(1);
 const COPY_TIMEOUT: Duration = Duration::from_secs(2);
-/// More than all gates with all their points take.
+/// Larger than the encoded points of all gates together.
 const COPY_BYTES_MAX: usize = 64 << 20;
 
 pub struct GateHistoryStore {
@@ -59,7 +59,7 @@ impl GateHistoryStore {
         }
     }
 
-    /// Adds the looks of one pass, on the leader.
+    /// Adds the evaluations of one pass, on the leader.
     pub(super) fn record(&self, state: &State, looked: &[PlannedRollout]) {
         let reports = looked.iter().filter_map(|PlannedRollout { rollout, measures, plan }| {
             let model = state.models.get(rollout.spec.model.as_str())?;
@@ -73,7 +73,7 @@ impl GateHistoryStore {
         reports.iter().for_each(|(report, has_decided)| history.add_report(report, *has_decided, at));
     }
 
-    /// Gives the report of a finished rollout the verdicts and counts of its last look.
+    /// Gives the report of a finished rollout the verdicts and counts of its last evaluation.
     pub(super) fn restore(&self, report: &mut RolloutReport) {
         let history = self.history.lock();
         let last = history.last_look(&report.rollout);
@@ -95,7 +95,7 @@ impl GateHistoryStore {
         self.history.lock().to_wire(asked.started_at_index, asked.after_unix_us)
     }
 
-    /// Copies the points of a run from the leader; 0: of all.
+    /// Copies the points of a run from the leader. The index 0 selects all runs.
     pub async fn copy(&self, started_at_index: u64) -> Result<(), String> {
         let leader = self.consensus.status().leader.ok_or("there is no leader")?;
         // The points of one leader come in the order of their times, so only later ones are new.

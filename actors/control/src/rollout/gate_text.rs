@@ -14,7 +14,7 @@ use crate::duration;
 /// Limits are given in millionths, so no percentage needs more decimals.
 const PERCENT_DECIMALS_MAX: i32 = 4;
 
-/// What the numbers of a judgement mean.
+/// The quantity that the numbers of a test result measure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Quantity {
     /// A share of the version's requests.
@@ -35,7 +35,7 @@ enum Quantity {
 struct Finding<'a> {
     quantity: Quantity,
     version: &'a str,
-    /// What the version is compared with.
+    /// The baseline that the version is compared with.
     baseline: &'a str,
     judgement: &'a TestResult,
     /// The time that the samples are from, such as ` in the last 5m`; empty for the whole stage.
@@ -163,7 +163,7 @@ impl Finding<'_> {
 
     /// Returns `None` if neither bound is known.
     fn interval(&self) -> Option<String> {
-        // That a ratio of latencies is at least 0 says nothing.
+        // A lower bound of 0 for a latency ratio carries no information.
         let is_known = |bound: f64| bound.is_finite() && (self.quantity != Quantity::Ratio || bound > 0.0);
         let known = |bound: f64| is_known(bound).then(|| self.shown(bound));
         match (known(self.judgement.interval.lower()), known(self.judgement.interval.upper())) {

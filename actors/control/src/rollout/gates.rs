@@ -1,5 +1,5 @@
-//! Judges each gate of the present stage for each version that is tried. Pure. The verdict is pass, fail or
-//! inconclusive, and stays valid however often one looks.
+//! Evaluates each gate of the current stage for each candidate version. Pure. The verdict is pass, fail or
+//! inconclusive, and stays valid however often the gate is evaluated.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -31,29 +31,29 @@ use starling_serving::traffic::latency_sketch::{LatencySketch, RELATIVE_ACCURACY
 /// Index of the gate, and the version. The rollout's own gates come first, then those of the stage.
 pub type GateKey = (usize, Ordinal);
 
-/// Verdicts in a row, by gate and version.
+/// Consecutive verdicts, by gate and version.
 pub type Streaks = BTreeMap<GateKey, Streak>;
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct GateResult {
     pub key: GateKey,
     pub gate: Gate,
-    /// Verdict of this look, with its numbers.
+    /// Verdict of this evaluation, with its numbers.
     pub judgement: TestResult,
-    /// Result of the looks in a row.
+    /// The decision that follows from consecutive evaluations.
     pub settled: StreakDecision,
     /// The time that the numbers are from.
     pub span: GateWindow,
     pub effect: GateEffect,
     /// The stable version has no traffic any more, so its earlier traffic was compared.
     pub uses_lookback: bool,
-    /// The numbers are those of requests that the version turned away, beyond what the stable one did.
+    /// The numbers count the requests that the version rejected in excess of the stable version.
     pub counts_rejections: bool,
     /// The version that this one is compared with.
     pub stable: Ordinal,
     /// Rewards are 0 or 1, so their means can be shown in percent.
     pub rewards_are_rates: bool,
-    /// A gate on rewards has many of them, and no failure.
+    /// Whether a reward gate has many rewards, all of which are successes.
     pub sees_only_successes: bool,
     /// Set for a gate on quality that has no verdict yet.
     pub quality: Option<QualityProgress>,
@@ -72,12 +72,12 @@ pub enum GateWindow {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GateEffect {
-    /// The rollout waits until the gate passes. A version that fails it is taken back.
+    /// The rollout waits until the gate passes. A version that fails it is rolled back.
     Decides,
-    /// The gate has no effect. Its numbers are those of copies, which give way to requests, so they say
-    /// little about the latency of a request.
+    /// The gate has no effect. Its numbers come from shadow requests, which run at a lower priority, so they
+    /// are a poor measure of live latency.
     Informs,
-    /// The gate has no effect, because the stage gives it nothing to look at.
+    /// The gate has no effect, because the stage gives it no data.
     Idle,
 }
 
@@ -86,9 +86,9 @@ pub fn gates_of<'a>(rollout: &'a Rollout, stage: &'a Stage) -> impl Iterator<Ite
     rollout.spec.gates.iter().chain(&stage.gates)
 }
 
-/// Judges every gate of the stage for every version that is tried, in order. If the stage is older than a
-/// window, `lately` has the numbers of that window. `streaks` has the verdicts of earlier looks, which each
-/// new verdict is combined with.
+/// Evaluates every gate of the stage for every candidate version, in order. If the stage is older than a
+/// window, `lately` has the numbers of that window. `streaks` has the verdicts of earlier evaluations, which
+/// each new verdict is combined with.
 pub fn judge(
     rollout: &Rollout,
     stage: &Stage,
@@ -151,8 +151,8 @@ fn has_window(test: &GateTest) -> bool {
 }
 
 /// The last window decides if it gives a clear verdict. If not, the whole stage decides, because a model with
-/// little traffic would otherwise never go on. But the whole stage does not pass if the last requests speak
-/// against it, or if the leader has seen `only` a part of the last window.
+/// little traffic would otherwise never advance. But the whole stage does not pass if the last requests point
+/// to a failure, or if the leader has seen `only` a part of the last window.
 fn of_which_time(
     gate: &Gate,
     recent: TestResult,
@@ -183,7 +183,7 @@ fn wants_more(test: &GateTest) -> bool {
     matches!(test, GateTest::Agreement { .. } | GateTest::RewardDifference { .. })
 }
 
-/// Returns the verdicts in a row after this look.
+/// Returns the verdicts in a row after this evaluation.
 pub fn streaks_after(before: &Streaks, judged: &[GateResult]) -> Streaks {
     judged
         .iter()
@@ -195,15 +195,15 @@ pub fn streaks_after(before: &Streaks, judged: &[GateResult]) -> Streaks {
         .collect()
 }
 
-/// Versions that gates look at: all that get traffic or copies, except the stable one and those in
+/// Versions that gates evaluate: all that get live or shadow traffic, except the stable one and those in
 /// quarantine.
 pub fn tried_versions(rollout: &Rollout) -> Vec<Ordinal> {
     let is_tried = |version: &Ordinal| *version != rollout.stable() && !rollout.quarantined.contains(version);
     rollout.versions().into_iter().filter(is_tried).collect()
 }
 
-/// A gate must pass twice in a row. One failure is enough if it is valid at every look. Latencies of requests
-/// that waited together are not independent samples, so latency gates must fail twice.
+/// A gate must pass twice in a row. One failure is enough if it is valid at every evaluation. Latencies of
+/// requests that waited together are not independent samples, so latency gates must fail twice.
 fn hysteresis(test: &GateTest) -> Hysteresis {
     const TWO: NonZeroU32 = NonZeroU32::MIN.saturating_add(1);
     match test {
@@ -235,7 +235,7 @@ impl GateInput<'_> {
             }
             GateTest::Agreement { .. } => is_copied,
             GateTest::RewardDifference { .. } => !is_copied && self.stable_has_traffic(),
-            // If the rollout has gone on after a verdict against it, a person or the plan has accepted that.
+            // If the rollout has gone on after a verdict against it, a user or the plan has accepted that.
             GateTest::Quality { .. } => self.rollout.verdict_of(gate).is_none_or(|(stage, verdict)| {
                 stage == self.rollout.stage || verdict.outcome == QualityOutcome::Passed
             }),
@@ -261,7 +261,7 @@ impl GateInput<'_> {
         }
     }
 
-    /// Whether the version gets copies instead of traffic.
+    /// Whether the version gets shadow traffic instead of live traffic.
     fn is_copied(&self) -> bool {
         self.stage.shadow.as_ref().is_some_and(|shadow| shadow.version == self.version)
     }
@@ -275,10 +275,10 @@ impl GateInput<'_> {
         errors_of(self.measures.requests.get(&self.version))
     }
 
-    /// Returns a failure if the version provably turns away more requests than the stable one, by more than
-    /// the gate allows for errors. Refusals under overload and callers that give up are no errors, since they
-    /// happen to both versions. But a version that is too slow turns away more. This is clear only if its
-    /// weight is not higher than that of the stable one.
+    /// Returns a failure if the version provably rejects more requests than the stable one, by more than the
+    /// gate allows for errors. Refusals under overload and callers that give up are not errors, since they
+    /// happen to both versions. But a version that is too slow rejects more. This is clear only if its weight
+    /// is not higher than that of the stable one.
     fn turns_away_more(&self, gate: &Gate) -> Option<TestResult> {
         let (GateTest::ErrorRate { max } | GateTest::ErrorRateDifference { max }) = gate.test else {
             return None;
@@ -377,7 +377,7 @@ pub(super) fn bar_of(gate: &Gate) -> TestSettings {
     TestSettings { alpha, samples_min: gate.min_samples, demand: RequiredEvidence::Proven }
 }
 
-/// Returns the number of errors, and that of all requests that tell how well a version does.
+/// Returns the number of errors, and the number of requests that count toward the error rate.
 fn errors_of(requests: Option<&TrafficCell>) -> (u64, u64) {
     requests.map_or((0, 0), |cell| (cell.errors, cell.judged()))
 }
@@ -426,7 +426,7 @@ impl GateResult {
         self.is_enforced() && self.settled == StreakDecision::Fail
     }
 
-    /// Whether the gate has seen enough and still cannot tell.
+    /// Whether the gate has enough samples and is still inconclusive.
     pub fn is_open_with_enough(&self) -> bool {
         let is_all_seen = !matches!(self.span, GateWindow::NotAllSeen(_));
         is_all_seen
@@ -469,7 +469,7 @@ impl GateResult {
     }
 }
 
-/// The numbers of a judgement, for an event.
+/// The numbers of a test result, for an event.
 pub fn measure_of(what: String, version: Ordinal, judgement: &TestResult, alpha: PartsPerMillion) -> Measure {
     let bound = |bound: f64| bound.is_finite().then(|| micro(bound));
     Measure {

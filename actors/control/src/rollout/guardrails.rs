@@ -1,5 +1,5 @@
-//! Guardrails of an A/B test: metrics beside the one that decides, which must not get worse. Their verdicts
-//! are valid at every look, so one failure is enough.
+//! Guardrails of an A/B test: secondary metrics, which must not get worse. Their verdicts are valid at every
+//! evaluation, so one failure is enough.
 
 use starling_domain::Ordinal;
 use starling_domain::rollouts::Measure;
@@ -18,7 +18,7 @@ pub struct GuardrailResult {
     pub guardrail: spec::Guardrail,
     /// The arm.
     pub version: Ordinal,
-    /// Verdict of this look, with its numbers.
+    /// Verdict of this evaluation, with its numbers.
     pub judgement: TestResult,
     /// The guardrail passes only if both arms have this many rewards.
     pub min_rewards: u64,

@@ -1,5 +1,5 @@
 //! Earlier counts of a rollout's present stage, from which the numbers of the last window are computed. They
-//! are kept for as long as the gates look back. Pure. A new leader begins without any, and says so.
+//! are kept for as long as the gates look back. Pure. A new leader begins without any, and reports that.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -48,7 +48,7 @@ pub struct LastWindow {
 }
 
 impl Lookback {
-    /// Adds the counts of this look. `is_complete` tells whether they include those of every live node.
+    /// Adds the counts of this evaluation. `is_complete` tells whether they include those of every live node.
     #[must_use]
     pub fn after(
         &self,
@@ -134,7 +134,7 @@ fn stage_began(rollout: &Rollout) -> LogTime {
     if is_first_stage { rollout.started } else { first.since }
 }
 
-/// Whether a window fits between two moments, as far as the marks can tell.
+/// Whether a window fits between two moments, at the resolution of the marks.
 fn spans(window: Millis, before: LogTime, after: LogTime) -> bool {
     micros_between(before, after) >= window.as_micros() / MARKS_PER_WINDOW * (MARKS_PER_WINDOW - 1)
 }

@@ -1,5 +1,5 @@
-//! All numbers that gates and decisions look at: the counts of all nodes for a rollout's present stage, and
-//! the rewards that it has learnt from.
+//! All numbers that gates and decisions use: the counts of all nodes for a rollout's present stage, and the
+//! rewards that it has learnt from.
 
 use std::collections::BTreeMap;
 
@@ -36,7 +36,7 @@ pub struct Measures {
     pub earlier: TrafficCell,
     /// Rewards for the metrics of the guardrails, by the number of the metric (see [`PRIMARY`]) and version.
     pub guardrails: BTreeMap<(u8, Ordinal), ArmSums>,
-    /// Units of an A/B test that got an answer, for each stretch of equal weights. The arms are in the order
+    /// Units of an A/B test that got a response, for each stretch of equal weights. The arms are in the order
     /// of [`control_first`].
     pub exposures: Vec<StratumCounts>,
     /// For gates on quality that have no verdict yet, by their index.
@@ -81,7 +81,7 @@ impl Measures {
         measures
     }
 
-    /// If rewards were taken back before they arrived, a cell has a negative count. It is left out until the
+    /// If rewards were retracted before they arrived, a cell has a negative count. It is left out until the
     /// rest arrives.
     fn learn(&mut self, cells: impl Iterator<Item = (RewardCell, RewardTotals)>) {
         let mut slices: BTreeMap<(Ordinal, u32), RewardTotals> = BTreeMap::new();
@@ -109,12 +109,12 @@ impl Measures {
         }
     }
 
-    /// Number of requests that a version has answered in the present stage.
+    /// Number of requests that a version has served in the present stage.
     pub fn answered_by(&self, version: Ordinal) -> u64 {
         self.requests.get(&version).map_or(0, |cell| cell.latency.count())
     }
 
-    /// Number of distinct units that an arm of an A/B test has answered. `place` is the index of the arm.
+    /// Number of distinct units that an arm of an A/B test has served. `place` is the index of the arm.
     pub fn units_of(&self, place: usize) -> u64 {
         self.exposures.iter().filter_map(|stratum| stratum.counts().get(place)).sum()
     }
@@ -138,7 +138,7 @@ impl Measures {
     }
 }
 
-/// Requests of the newest epochs at which the stable version had everything. Only as many epochs are used as
+/// Requests of the newest epochs at which the stable version had all traffic. Only as many epochs are used as
 /// needed, so that the load was similar and the traffic is recent.
 fn earlier_traffic(rollout: &Rollout, stable: VersionId, traffic: &Traffic) -> TrafficCell {
     let had_all = |known: &&RolloutEpoch| {

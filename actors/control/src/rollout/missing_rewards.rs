@@ -17,7 +17,7 @@ struct SliceCounts {
     rewards: RewardTotals,
 }
 
-/// A slice is judged this long after its last reward may come, so that all have reached the log.
+/// A slice is evaluated this long after its last reward may come, so that all have reached the log.
 const SETTLING_MICROS: u64 = 3_000_000;
 
 /// Like [`with_missing`] for an A/B test, which counts requests in the cells of their rewards. A cell counts the larger
@@ -54,7 +54,7 @@ pub fn with_missing_by_unit(
     seen.into_iter().map(filled).chain(others)
 }
 
-/// The rewards of so many decisions that got none.
+/// The default rewards for `count` decisions that got no reward.
 fn lacking(count: i64, missing: MissingReward) -> RewardTotals {
     let count = count.max(0);
     let value = i128::from(fixed(missing.value).units());
@@ -62,8 +62,8 @@ fn lacking(count: i64, missing: MissingReward) -> RewardTotals {
     RewardTotals { count, sum: times(value), sum_of_squares: times(value * value) }
 }
 
-/// Returns the rewards of the metric that decides, with the missing ones added. Decisions whose rewards may
-/// still come are left out, even if they have one: quick rewards are not like the others.
+/// Returns the rewards of the primary metric, with the missing ones added. Decisions whose rewards may still
+/// come are left out, even if they have one: quick rewards are not like the others.
 pub fn with_missing(
     rollout: &Rollout,
     missing: MissingReward,
@@ -128,9 +128,9 @@ mod tests {
         (rewards.count(), rewards.sum())
     }
 
-    /// Runs an A/B test on clicks alone with 50 looks, and returns whether the candidate has won at any. A tenth of the
-    /// users come twenty times as often, and users differ in how often they click. The candidate's clicks come sooner,
-    /// and the counts of one look are lost.
+    /// Runs an A/B test on clicks alone with 50 evaluations, and returns whether the candidate has won at any. A tenth
+    /// of the users come twenty times as often, and users differ in how often they click. The candidate's clicks come
+    /// sooner, and the counts of one evaluation are lost.
     fn candidate_wins(seed: u64, weights: [u32; 2], rates: [f64; 2]) -> bool {
         let metric = Reward { missing: Some(MISSING), ..conversions() };
         let test = Experiment { metric, max_duration: Millis::from_secs(86_400), ..experiment(&weights) };

@@ -1,4 +1,4 @@
-//! The leader's work on rollouts: it looks at the counts of all nodes, decides the next step, and says what
+//! Runs rollouts on the leader: evaluates the counts of all nodes, decides the next step, and reports what
 //! that step waits for. This module also explains why a request got its version.
 
 pub(crate) mod approvals;

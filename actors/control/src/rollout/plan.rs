@@ -1,5 +1,5 @@
 //! Decides what to do with one rollout now. Pure: the result depends only on the state of the rollout, the
-//! counts of all nodes, log time, and the memory of earlier looks.
+//! counts of all nodes, log time, and the memory of earlier evaluations.
 //!
 //! Versions that no node can serve are checked first, then gates and guardrails, both in every phase. For a
 //! running rollout the next question is whether its stage is over, or its arms have a winner. The plan names
@@ -46,10 +46,10 @@ pub struct PlanInput<'a> {
     /// Live nodes whose present counts are not known. These might forbid a step that the counts of the others
     /// allow.
     pub unreported: &'a [NodeId],
-    /// Conditions that the fence of the route still waits for, in words.
+    /// Descriptions of the conditions that the route's atomic traffic switch still waits for.
     pub behind_fence: &'a [String],
-    /// Reasons why the counts say little, in words: a feature store that a tried version needs fails, or a table
-    /// was full.
+    /// Reasons why the counts are unreliable: a feature store that a candidate needs is failing, or a table of
+    /// counts was full.
     pub outages: &'a [String],
     pub memory: &'a PlanMemory,
 }
@@ -61,8 +61,8 @@ pub type LostVersions = BTreeMap<Ordinal, Option<String>>;
 /// The versions that no live node holds now. Empty if that is not known.
 pub type AbsentVersions = BTreeMap<Ordinal, Availability>;
 
-/// The state that a look leaves for the next one. It is not replicated: a new leader begins without it, and
-/// needs one more look before it goes on.
+/// The state that an evaluation leaves for the next one. It is not replicated: a new leader begins without
+/// it, and needs one more evaluation before it goes on.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct PlanMemory {
     /// The run and the stage that the memory belongs to.
@@ -84,15 +84,15 @@ pub struct RolloutPlan {
     pub gates: Vec<GateResult>,
     /// The arms of an A/B test or a bandit.
     pub arms: ArmsAnalysis,
-    /// The next step, for people.
+    /// A description of the next step.
     pub next: NextStep,
-    /// Set if the rollout is running but cannot go on without a person.
+    /// Set if the rollout is running but cannot go on without a user.
     pub needs_person: Option<ManualAction>,
-    /// The memory for the next look.
+    /// The memory for the next evaluation.
     pub memory: PlanMemory,
 }
 
-/// A decision that only a person can make, in words and with the command that makes it.
+/// A decision that only a user can make. The text describes it and names the command for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ManualAction {
     Approval(String),
@@ -104,7 +104,7 @@ pub enum ManualAction {
 
 #[derive(Debug, Clone, PartialEq, Default)]
 pub enum ArmsAnalysis {
-    /// The rollout has no arms, or they cannot be judged.
+    /// The rollout has no arms, or they cannot be evaluated.
     #[default]
     None,
     Experiment(ExperimentAnalysis),
@@ -120,7 +120,7 @@ impl ArmsAnalysis {
     }
 }
 
-/// A command, if there is one, and the next step in words.
+/// A command, if there is one, and a description of the next step.
 struct Decided {
     command: Option<RolloutCommand>,
     next: NextStep,
@@ -151,7 +151,7 @@ impl PlanMemory {
     }
 }
 
-/// Looks once at a rollout.
+/// Evaluates a rollout once.
 pub fn plan(input: &PlanInput<'_>) -> RolloutPlan {
     let rollout = input.rollout;
     let mut memory = input.memory.still_valid(rollout);
@@ -276,8 +276,8 @@ fn failures(input: &PlanInput<'_>, gates: &[GateResult], arms: &ArmsAnalysis) ->
     gates.chain(guardrails).collect()
 }
 
-/// Takes back the versions that have failed, in every phase. If the plan says so, a person is asked instead,
-/// unless the rollout already stands still.
+/// Rolls back the versions that have failed, in every phase. With `onFailure: hold`, the rollout is held for
+/// a user instead, unless it is already stopped.
 fn taken_back(input: &PlanInput<'_>, gates: &[GateResult], arms: &ArmsAnalysis) -> Option<Decided> {
     let failures = failures(input, gates, arms);
     if failures.is_empty() {
@@ -294,7 +294,7 @@ fn taken_back(input: &PlanInput<'_>, gates: &[GateResult], arms: &ArmsAnalysis) 
             let what = format!("a person is asked: {reason}");
             Some(Decided::doing(RolloutCommand::Hold { step: input.step(reason, evidence) }, what))
         }
-        // The rollout already stands still, and a person decides how it goes on.
+        // The rollout is already stopped, and a user decides how it continues.
         (OnFailure::Hold, _) => None,
     }
 }
@@ -320,7 +320,7 @@ impl PlanInput<'_> {
         }
     }
 
-    /// Names the nodes whose counts are missing, for people.
+    /// Names the nodes whose counts are missing, for messages.
     fn unreported(&self) -> impl Iterator<Item = String> + use<'_> {
         self.unreported.iter().map(|node| format!("what node {node} has counted"))
     }

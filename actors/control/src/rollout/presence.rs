@@ -17,7 +17,8 @@ use starling_serving::routing::routing_table::VersionId;
 /// A version must be missing for this long. So a node that restarts, or whose report is late, does not cause
 /// a rollback.
 pub const GONE_AFTER: Duration = Duration::from_secs(3);
-/// Shortest time between two updates. One update serves all rollouts, but each rollout has its own looks.
+/// Shortest time between two updates. One update serves all rollouts, but each rollout has its own
+/// evaluations.
 const NOTED_EVERY: Duration = Duration::from_millis(500);
 
 /// The versions that are missing.

@@ -1,4 +1,5 @@
-//! Turns a comparison of two versions into the verdict of a gate on quality, and a stored verdict into a judgement. Pure.
+//! Turns a comparison of two versions into the verdict of a gate on quality, and a stored verdict into a test result.
+//! Pure.
 
 use starling_domain::rollouts::quality::{QualityOutcome, QualityVerdict, VerdictReason};
 use starling_domain::rollouts::spec::{Gate, GateTest, Micro};
@@ -17,7 +18,7 @@ use crate::metric_names::find_metric;
 
 const OBSTACLE_CHARACTERS_MAX: usize = 300;
 
-/// What the leader's last measurement found for a gate that has no verdict yet.
+/// The result of the leader's last measurement for a gate that has no verdict yet.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct QualityProgress {
     pub labels: u64,

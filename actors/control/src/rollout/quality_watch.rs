@@ -19,7 +19,7 @@ use super::quality_gate::{QualityProgress, conclude, undecided};
 const INTERVALS_BETWEEN: u32 = 30;
 const POLL_EVERY: Duration = Duration::from_secs(1);
 
-/// Answers with 95% intervals. The error is a message for users.
+/// Compares two versions, with 95% intervals. The error is a message for users.
 pub type CompareQuality =
     Arc<dyn Fn(QualityRequest) -> BoxFuture<'static, Result<QualityResponse, String>> + Send + Sync>;
 

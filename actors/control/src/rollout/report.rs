@@ -1,4 +1,4 @@
-//! The state of a rollout for people and pipelines: the traffic and the results of each version, the verdicts
+//! The state of a rollout for users and pipelines: the traffic and the results of each version, the verdicts
 //! of the gates, and what the next step waits for.
 
 use std::sync::Arc;
@@ -16,7 +16,7 @@ pub struct RolloutReport {
     pub rollout: Arc<Rollout>,
     /// Every version that gets traffic or copies from the rollout, in order of ordinal.
     pub versions: Vec<VersionReport>,
-    /// Every gate of the present stage, for each version that it looks at; then the guardrails.
+    /// Every gate of the present stage, for each version that it evaluates; then the guardrails.
     pub gates: Vec<GateReport>,
     pub next: NextStep,
     /// Nodes whose counts are included, in order.
@@ -38,23 +38,23 @@ pub struct VersionReport {
     pub errors: u64,
     /// Requests in which a looked-up input got its default.
     pub defaulted: u64,
-    /// Median of the answers; `None` if there are none.
+    /// Median latency; `None` if there are no responses.
     pub latency_p50: Option<Duration>,
-    /// 99th percentile of the answers; `None` if there are none.
+    /// 99th percentile of the latency; `None` if there are no responses.
     pub latency_p99: Option<Duration>,
-    /// Distinct units that the version has answered in the whole run. `None` if they are not counted: the
+    /// Distinct units that the version has served in the whole run. `None` if they are not counted: the
     /// rollout is no A/B test, or is over.
     pub units: Option<u64>,
     /// Number of rewards in the whole run.
     pub rewards: u64,
     /// Mean of the rewards; `None` if there are none.
     pub reward_mean: Option<f64>,
-    /// Range of the mean. For an arm of an A/B test, it is valid at every look. For an arm of a bandit, it
-    /// extends two standard deviations to each side.
+    /// Range of the mean. For an arm of an A/B test, it is valid at every evaluation. For an arm of a bandit,
+    /// it extends two standard deviations to each side.
     pub reward_interval: Option<(f64, f64)>,
     /// Probability of being the best arm, from 0 to 1; only for bandits.
     pub probability_best: Option<f64>,
-    /// Results of the copies; `None` if the version gets none.
+    /// Results of the shadow requests; `None` if the version gets none.
     pub copies: Option<CopiesReport>,
     /// A gate has taken the version out. It gets no traffic, and the others go on.
     pub quarantined: bool,
@@ -75,20 +75,20 @@ pub struct ArmDifference {
     pub lift: Option<f64>,
 }
 
-/// Results of the copies that a shadow got.
+/// Results of a version's shadow requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct CopiesReport {
-    /// Copies that were answered and compared with the live answer.
+    /// Shadow requests whose prediction was compared with the live one.
     pub compared: u64,
-    /// Compared copies whose answers agreed.
+    /// Compared requests whose predictions agreed.
     pub agreed: u64,
-    /// Copies that the shadow failed to answer.
+    /// Shadow requests that failed.
     pub errors: u64,
-    /// Copies that found no room.
+    /// Shadow requests that were dropped for lack of capacity.
     pub dropped: u64,
-    /// 99th percentile of the shadow's answers, which give way to requests.
+    /// 99th percentile of the shadow's latency. Shadow requests run at a lower priority.
     pub latency_p99: Option<Duration>,
-    /// 99th percentile of the live answers to the same requests.
+    /// 99th percentile of the live latency for the same requests.
     pub live_latency_p99: Option<Duration>,
 }
 
@@ -106,7 +106,7 @@ pub struct GateReport {
     pub version: Ordinal,
     pub verdict: GateVerdict,
     pub numbers: GateNumbers,
-    /// The verdict and its numbers, for people.
+    /// The verdict and its numbers, for display.
     pub says: String,
 }
 
@@ -140,9 +140,9 @@ pub enum GateVerdict {
 /// The next step, and what it waits for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NextStep {
-    /// For people: `v2 gets 50 %`, `v2 is promoted`, `nothing: it is over`.
+    /// A description, such as `v2 gets 50 %`, `v2 is promoted`, `nothing: it is over`.
     pub what: String,
-    /// The missing conditions, for people. If there are none, the step comes at the next look.
+    /// The missing conditions, for display. If there are none, the step comes at the next evaluation.
     pub waits_for: Vec<String>,
     /// Log time that must pass before the step; `None` if it waits for no time.
     pub not_before: Option<Duration>,
@@ -157,7 +157,7 @@ pub struct DryRun {
     pub stages: Vec<Stage>,
     /// Verdicts of the gates on the present counts of these versions, under the present route.
     pub gates: Vec<GateReport>,
-    /// Result of the first look, given these counts.
+    /// Result of the first evaluation, given these counts.
     pub would: NextStep,
     /// A rollout with this name and plan already exists, so a start would change nothing.
     pub changes_nothing: bool,

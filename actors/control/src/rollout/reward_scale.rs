@@ -22,7 +22,8 @@ pub fn metric_of(reward: Option<&Reward>) -> ValueKind {
     }
 }
 
-/// Returns the model that a bandit starts with. `pooled` has the turned rewards of all arms.
+/// Returns the model that a bandit starts with. `pooled` has the rewards of all arms, oriented so that higher
+/// is better.
 pub fn initial_prior(reward: &Reward, pooled: &Moments) -> InitialPrior {
     match reward.kind {
         RewardKind::Conversion => InitialPrior::CONVERSIONS,
@@ -39,7 +40,7 @@ pub fn initial_prior(reward: &Reward, pooled: &Moments) -> InitialPrior {
     }
 }
 
-/// Turns the rewards so that more is better.
+/// Orients the rewards so that higher is better.
 pub fn oriented(reward: &Reward, rewards: &ArmRewards) -> Result<ArmRewards, BanditError> {
     if reward.higher_is_better {
         return Ok(rewards.clone());

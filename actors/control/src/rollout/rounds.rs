@@ -1,5 +1,5 @@
-//! One pass over all rollouts that are due. Keeps the time of each rollout's next look, and the memory of the
-//! last one. Uses no clock and no network.
+//! One pass over all rollouts that are due. Keeps the time of each rollout's next evaluation, and the memory
+//! of the last one. Uses no clock and no network.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -43,7 +43,7 @@ pub struct PlannedRollout {
     pub plan: RolloutPlan,
 }
 
-/// The time of each rollout's next look, and the memory of the last one.
+/// The time of each rollout's next evaluation, and the memory of the last one.
 #[derive(Debug, Default)]
 pub struct Rounds {
     kept: HashMap<RolloutName, RolloutTimer>,
@@ -58,7 +58,7 @@ struct RolloutTimer {
 }
 
 impl RoundInput<'_> {
-    /// Looks at one rollout; `None` if its model does not exist any more.
+    /// Evaluates one rollout; `None` if its model does not exist any more.
     pub fn evaluate(&self, rollout: &Arc<Rollout>, memory: &PlanMemory) -> Option<PlannedRollout> {
         let model = self.state.models.get(rollout.spec.model.as_str())?;
         let quality = self.quality.get(&rollout.started_at).cloned().unwrap_or_default();
@@ -119,7 +119,7 @@ impl RoundInput<'_> {
 }
 
 impl Rounds {
-    /// Rollouts that are new, have changed, or have reached the time of their next look.
+    /// Rollouts that are new, have changed, or have reached the time of their next evaluation.
     pub fn due(&self, state: &State, at: Instant) -> Vec<Arc<Rollout>> {
         let is_due = |rollout: &&Arc<Rollout>| match self.kept.get(&rollout.name) {
             Some(kept) => kept.revision != rollout.revision || kept.due <= at,
@@ -128,7 +128,7 @@ impl Rounds {
         state.rollouts.active().filter(is_due).cloned().collect()
     }
 
-    /// Looks at each rollout, and notes when it is due again: after its interval, or when its stage is over,
+    /// Evaluates each rollout, and notes when it is due again: after its interval, or when its stage is over,
     /// whichever is sooner.
     pub fn evaluate(
         &mut self,
@@ -151,14 +151,14 @@ impl Rounds {
         looked
     }
 
-    /// Looks at one rollout for a report, without changing anything.
+    /// Evaluates one rollout for a report, without changing anything.
     pub fn preview(&self, view: &RoundInput<'_>, rollout: &Arc<Rollout>) -> Option<PlannedRollout> {
         let nothing = PlanMemory::default();
         let memory = self.kept.get(&rollout.name).map_or(&nothing, |kept| &kept.memory);
         view.evaluate(rollout, memory)
     }
 
-    /// The rollouts that needed a person at their last look.
+    /// The rollouts that needed a user at their last evaluation.
     pub fn waiting(&self) -> Vec<WaitingRollout> {
         self.kept.values().filter_map(|kept| kept.waiting.clone()).collect()
     }
@@ -206,7 +206,7 @@ mod tests {
         OnlyLoading,
     }
 
-    /// A canary with a stage of an hour, which is looked at every [`INTERVAL`].
+    /// A canary with a stage of an hour, which is evaluated every [`INTERVAL`].
     fn canary() -> World {
         let step = |weight| CanaryStep {
             weight: ppm(weight),
@@ -235,7 +235,7 @@ mod tests {
         })
     }
 
-    /// The candidate works for ten minutes and then has this trouble. Returns the time until it is taken
+    /// The candidate works for ten minutes and then has this trouble. Returns the time until it is rolled
     /// back, by the controller's clock, which ticks once a second.
     fn taken_back_after(trouble: Trouble) -> Duration {
         const GOOD: Duration = Duration::from_secs(600);
@@ -320,7 +320,7 @@ mod tests {
     fn a_candidate_that_breaks_late_is_taken_back_within_an_interval_and_the_window() {
         let rows = [
             ("ten times slower", Trouble::TenTimesSlower, INTERVAL + WINDOW),
-            // The first look may come too early to tell.
+            // The first evaluation may be too early for a verdict.
             ("every request fails", Trouble::EveryRequestFails, INTERVAL * 2),
             ("its nodes die", Trouble::NoNodeHasIt, INTERVAL + GONE_AFTER),
             ("its nodes restart and never load it", Trouble::OnlyLoading, INTERVAL + WINDOW),

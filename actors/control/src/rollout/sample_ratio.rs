@@ -1,9 +1,9 @@
 //! Compares the number of units that each arm of an A/B test has got with the number that it should have, for
 //! the sample-ratio check. Pure.
 //!
-//! A unit counts only where it came first. New units are compared with the buckets from which none had come
-//! before: each arm should get as many of them as it owns. So the same units may come again after the weights
-//! have changed, without being counted twice.
+//! A unit counts only in the arm in which it first appeared. New units are compared with the buckets from
+//! which none had come before: each arm should get as many of them as it owns. So the same units may come
+//! again after the weights have changed, without being counted twice.
 
 use roaring::RoaringBitmap;
 use starling_domain::ownership::OwnershipTable;

@@ -81,7 +81,7 @@ impl World {
         };
         let start = RolloutCommand::Start { name: NAME.parse().unwrap(), spec: Box::new(spec), again: false };
         world.apply(start).unwrap();
-        // The leader also looks whenever a rollout has changed.
+        // The leader also evaluates a rollout whenever it has changed.
         world.look();
         world
     }
@@ -127,7 +127,7 @@ impl World {
         }
     }
 
-    /// Adds units that got an answer at the newest epoch, by bucket.
+    /// Adds units that got a response at the newest epoch, by bucket.
     pub(crate) fn units(&mut self, buckets: impl IntoIterator<Item = u32>) {
         let epoch = self.rollout().epochs.last().unwrap().epoch.get();
         let route = RouteEpoch { model_id: self.model_id(), epoch };
@@ -144,7 +144,7 @@ impl World {
     }
 
     /// Adds copies that a shadow answered at the newest epoch. Each took a hundred times as long as the live
-    /// request, because copies give way.
+    /// request, because shadow requests have a lower priority.
     pub(crate) fn copies(&mut self, version: Ordinal, compared: u64, agreed: u64) {
         let epoch = self.rollout().epochs.last().unwrap().epoch.get();
         let key = CellKey { version: VersionId { model_id: self.model_id(), ordinal: version }, epoch };
@@ -192,12 +192,12 @@ impl World {
         self.learn(sums);
     }
 
-    /// Adds rewards of 0 and 1 as a bandit counts them, without telling units apart.
+    /// Adds rewards of 0 and 1 as a bandit counts them, without distinguishing units.
     pub(crate) fn rewards(&mut self, version: Ordinal, count: i64, successes: i64) {
         self.learn(vec![self.sum(PRIMARY, version, zeroes_and_ones(count, successes))]);
     }
 
-    /// Adds answers that may get a reward.
+    /// Adds predictions that may get a reward.
     pub(crate) fn decisions(&mut self, version: Ordinal, count: i64) {
         self.learn(vec![self.sum(DECISIONS, version, RewardTotals { count, ..RewardTotals::default() })]);
     }
@@ -234,7 +234,7 @@ impl World {
         }
     }
 
-    /// Looks once, and keeps the memory.
+    /// Evaluates the rollout once, and keeps the memory.
     pub(crate) fn look(&mut self) -> RolloutPlan {
         let plan = self.with_input(&self.measures(), plan);
         self.memory = plan.memory.clone();
@@ -262,7 +262,7 @@ impl World {
         })
     }
 
-    /// Looks once, and commits the command if there is one. The command must be accepted.
+    /// Evaluates the rollout once, and commits the command if there is one. The command must be accepted.
     pub(crate) fn step(&mut self) -> RolloutPlan {
         let plan = self.look();
         if let Some(command) = plan.command.clone() {

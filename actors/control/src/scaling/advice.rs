@@ -1,11 +1,11 @@
-//! Says how many more nodes or replicas would end the rejections of a model. Pure.
+//! Estimates how many more nodes or replicas would end the rejections of a model. Pure.
 
 use starling_domain::{Model, NodeId, State};
 use starling_proto::peer::NodeReport;
 
 use super::demand::{ClusterUsage, Demand, TARGET_UTILIZATION, has_gpu, needs_gpu, nodes_for};
 
-/// The capacity of the cluster, and what is asked of it.
+/// The capacity of the cluster, and the demand on it.
 pub(crate) struct Advisor<'a> {
     usage: ClusterUsage<'a>,
     state: &'a State,

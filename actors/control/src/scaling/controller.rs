@@ -86,7 +86,7 @@ impl ScaleController {
     }
 }
 
-/// `live` are the nodes that gossip hears from. Pure.
+/// `live` are the nodes that gossip reports as alive. Pure.
 fn observation(
     state: &State,
     voters: &[NodeId],

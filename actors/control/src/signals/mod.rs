@@ -1,4 +1,5 @@
-//! Signals: the numbers and facts that alerts, `starling status` and `/metrics` use, each under one name.
+//! Signals: the numeric and boolean metrics that alerts, `starling status` and `/metrics` use, each under one
+//! name.
 
 mod monitored;
 mod object_ref;
@@ -18,7 +19,7 @@ const HOUR_SECONDS: f64 = 3_600.0;
 /// The default window of the signals of model quality.
 pub(crate) const QUALITY_WINDOW: Duration = Duration::from_hours(7 * 24);
 
-/// A number, or a fact that is true or not.
+/// A metric that alerts can watch: a number, or a condition that is true or false.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum Signal {
@@ -104,9 +105,9 @@ pub enum Signal {
     NodesWanted,
     /// A node is unhealthy: it is unreachable, does not keep up with the log, or its disk is too slow.
     NodeDown,
-    /// Nodes should have a version and do not, for a reason.
+    /// A version is not loaded on nodes that should serve it, and the reason is known.
     VersionNotServed,
-    /// A rollout is held or paused, waits for approval, or has a winner that a person must promote.
+    /// A rollout is held or paused, waits for approval, or has a winner that a user must promote.
     RolloutHeld,
     /// A contact cannot be notified.
     ContactFailing,
@@ -120,13 +121,13 @@ pub enum Signal {
     JobDatesMissing,
     /// The consumer lag of a stream, in messages.
     StreamLag,
-    /// A stream cannot go on.
+    /// A stream is blocked.
     StreamErrors,
-    /// How long the certificate that people gave to a node is valid.
+    /// The time until a node's user-provided certificate expires.
     CertificateTimeLeft,
     /// The certificate of a node expires soon, has expired, or cannot be replaced by the new one.
     CertificateFailing,
-    /// How long a token is valid.
+    /// The time until a token expires.
     TokenTimeLeft,
     /// A token expires soon, or has expired recently.
     TokenExpiring,
@@ -155,11 +156,11 @@ pub enum Unit {
     Fact,
 }
 
-/// The things that a signal is counted for.
+/// The kinds of subject for which a signal is measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum Per {
-    /// All together.
+    /// The whole cluster.
     Cluster,
     /// Each member.
     Node,
@@ -430,7 +431,7 @@ impl Signal {
             )
     }
 
-    /// Whether the signal is a metric of model quality that lies between 0 and 1.
+    /// Whether the signal is a metric of model quality that is between 0 and 1.
     pub(crate) fn is_fraction(self) -> bool {
         matches!(
             self,
@@ -469,7 +470,7 @@ impl Signal {
 }
 
 impl Unit {
-    /// Name in answers; empty if the signal has no amount.
+    /// Name in API responses; empty if the signal has no amount.
     pub fn name(self) -> &'static str {
         match self {
             Self::Ratio => "ratio",
@@ -524,7 +525,7 @@ impl Unit {
         read.ok_or_else(|| format!("is '{text}' and must be written as {example}"))
     }
 
-    /// Formats an amount for people.
+    /// Formats an amount for display.
     pub fn show(self, amount: f64) -> String {
         match self {
             Self::Ratio if amount >= 0.1 => format!("{:.0}%", amount * 100.0),

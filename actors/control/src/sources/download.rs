@@ -1,4 +1,4 @@
-//! Writes a file as it arrives, as long as its disk has room.
+//! Writes a file as it arrives, as long as its disk has free space.
 
 use std::path::{Path, PathBuf};
 
@@ -11,7 +11,7 @@ use super::SourceError;
 
 const BUFFER_BYTES: usize = 1 << 20;
 /// Number of bytes after which the free space is checked again. Other programs write too, and not every
-/// server says how large its file is.
+/// server reports the file's size.
 const CHECK_INTERVAL_BYTES: usize = 64 << 20;
 
 pub(super) struct DownloadFile {

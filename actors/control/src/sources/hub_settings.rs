@@ -78,7 +78,7 @@ fn token_file(config: &SourceConfig, hub: &Url) -> Option<PathBuf> {
         let text = config.text(name)?;
         Some(text.strip_prefix("~/").zip(home).map_or_else(|| text.into(), |(rest, home)| home.join(rest)))
     };
-    // A token in the default place belongs to the public Hub, and not to a mirror.
+    // A token in the default location belongs to the public Hub, and not to a mirror.
     let default = || {
         let cache = path("XDG_CACHE_HOME").or_else(|| Some(home?.join(".cache")))?;
         (hub.origin().ascii_serialization() == HUB).then(|| cache.join("huggingface"))
@@ -87,7 +87,7 @@ fn token_file(config: &SourceConfig, hub: &Url) -> Option<PathBuf> {
 }
 
 fn advice(status: StatusCode, _: &str) -> Option<&'static str> {
-    // The Hub answers alike for an unknown repository and for one that the caller may not see.
+    // The Hub gives the same response for an unknown repository and for one that the caller may not see.
     matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
         .then_some("check the name, or set HF_TOKEN to a token that may read it")
 }

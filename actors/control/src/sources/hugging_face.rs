@@ -13,14 +13,14 @@ use super::{FILES_MAX, ResolvedSource, SourceError, external_data, inner_path};
 const MAIN: &str = "main";
 /// Revisions that are written with plain slashes.
 const SPECIAL_REFS: [&str; 2] = ["refs/pr/", "refs/convert/"];
-/// Endings of files that repositories keep for other programs.
+/// Extensions of files that repositories keep for other programs.
 const FOREIGN_EXTENSIONS: [&str; 14] = [
     "bin", "ckpt", "gguf", "h5", "md", "mlmodel", "msgpack", "ot", "pb", "pt", "pth", "tflite", "xml", "zip",
 ];
 /// Files that only models with code of their own have.
 const CODE: [&str; 2] = ["model.py", "MLmodel"];
 const GRAPH: &str = "model.onnx";
-/// Places of a graph that holds the same weights as `WEIGHTS`.
+/// Paths of a graph that holds the same weights as `WEIGHTS`.
 const GRAPHS: [&str; 2] = [GRAPH, "onnx/model.onnx"];
 const WEIGHTS: &str = "model.safetensors";
 
@@ -202,7 +202,7 @@ fn wanted<'a>(all: &[&'a str], folder: Option<&str>) -> Vec<(&'a str, &'a str)> 
     };
     let inner: Vec<(&str, &str)> = all.iter().copied().filter_map(inside).collect();
     let has = |wanted: &str| inner.iter().any(|(_, name)| *name == wanted);
-    // The code of a model may read whatever lies beside it.
+    // The code of a model may read any file in its folder.
     let is_code = CODE.into_iter().any(has);
     let is_wanted = |(_, name): &(&str, &str)| {
         let (place, file) = name.rsplit_once('/').unwrap_or(("", name));

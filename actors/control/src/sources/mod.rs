@@ -1,6 +1,6 @@
-//! Places outside of the cluster from which models come: registries, hubs, buckets and web servers.
-//! `starling model push --from` and automations use them in the same way: `resolve` says what a source points
-//! to now, [`Poller`] waits until it has stopped changing, and `fetch` downloads exactly that.
+//! External sources of models: registries, hubs, buckets and web servers. `starling model push --from` and
+//! automations use them in the same way: `resolve` determines what a source points to now, [`Poller`] waits
+//! until it has stopped changing, and `fetch` downloads exactly that.
 
 mod buckets;
 mod config;
@@ -36,7 +36,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_hours(12);
 
 const FORMS: &str = "a source is mlflow:MODEL@ALIAS, mlflow:MODEL/VERSION, hf:OWNER/NAME@REVISION/FILE, s3://…, gs://…, az://… or https://…";
 
-/// A place that has a model, as people write it: `mlflow:churn@champion`.
+/// The location of a model, as users write it: `mlflow:churn@champion`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ModelSource {
     /// A model of MLflow's registry.
@@ -60,7 +60,7 @@ pub struct ResolvedSource {
     pub source: String,
     /// The run that has trained the model, if the source knows it.
     pub run: Option<String>,
-    /// SHA-256 of the file in hexadecimal digits, if the source says it.
+    /// SHA-256 of the file in hexadecimal digits, if the source reports it.
     pub(crate) digest: Option<String>,
     /// The revision or tag by which `fetch` gets this model, and not a later one.
     pub(crate) pin: String,
@@ -82,7 +82,7 @@ pub(crate) enum FileLayout {
 /// The reason why a source gives no model. Contains no credentials.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SourceError {
-    /// The text is no source, or a setting is missing or wrong.
+    /// The text is not a valid source, or a setting is missing or wrong.
     #[error("{0}")]
     Setting(String),
     /// The source has no such model, alias, version or file.
@@ -135,8 +135,8 @@ impl ModelSource {
         }
     }
 
-    /// Asks what the source points to now, with a few small requests. The fingerprint of a single file does not
-    /// cover its external data yet; [`Poller`] adds that.
+    /// Looks up what the source points to now, with a few small requests. The fingerprint of a single file does
+    /// not cover its external data yet; [`Poller`] adds that.
     pub async fn resolve(&self, config: &SourceConfig) -> Result<ResolvedSource, SourceError> {
         // The futures of HTTP calls are large.
         match self {
@@ -284,7 +284,7 @@ fn inner_path(name: &str) -> Option<PathBuf> {
 }
 
 /// Returns the names of the files in which an ONNX file keeps its weights. A file of another format has none;
-/// the push says what is wrong with it.
+/// the push reports what is wrong with it.
 async fn external_data(model: &Path) -> Result<Vec<String>, SourceError> {
     let model = model.to_owned();
     let read = tokio::task::spawn_blocking(move || bundle::external_data(&model)).await;

@@ -1,5 +1,5 @@
 //! Waits until a model has stopped changing. Buckets and web servers have no commits, so a reader can see a new
-//! graph beside old weights while they are uploaded.
+//! graph together with old weights while they are uploaded.
 
 use starling_raft::test_speedup::shortened;
 use std::path::Path;

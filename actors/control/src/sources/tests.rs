@@ -1,4 +1,4 @@
-//! Sources against servers that give the recorded answers of real ones.
+//! Tests sources against servers that replay the recorded responses of real ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

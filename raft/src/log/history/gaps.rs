@@ -37,7 +37,7 @@ impl fmt::Display for HistoryGap {
     }
 }
 
-/// Gaps in order of class and index. They do not overlap, and neighbours that are alike are joined.
+/// Gaps in order of class and index. They do not overlap, and adjacent gaps of the same kind are joined.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Gaps(Vec<HistoryGap>);
 
@@ -70,7 +70,7 @@ impl Gaps {
         Self(self.iter().filter(|gap| gap.is_lost).cloned().collect())
     }
 
-    /// The parts of the gaps that lie at these indexes.
+    /// The parts of the gaps that cover these indexes.
     #[must_use]
     pub fn within(&self, indexes: &Range<u64>) -> Self {
         Self(self.iter().filter_map(|gap| gap.clipped(indexes)).collect())
@@ -95,7 +95,7 @@ impl Gaps {
         self.without(&self.without(others))
     }
 
-    /// Adds a gap, in place of the parts of other gaps at its indexes.
+    /// Adds a gap, which replaces the parts of other gaps at its indexes.
     pub fn insert(&mut self, gap: HistoryGap) {
         if gap.indexes.is_empty() {
             return;

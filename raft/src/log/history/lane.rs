@@ -94,7 +94,8 @@ impl ClassSegments {
         Ok(Self { class, sealed: Arc::new(kept), open: newest })
     }
 
-    /// Whether an event comes too late to be appended. It is here then, has expired, or lies in a gap.
+    /// Whether an event comes too late to be appended. Such an event is already stored, has expired, or is in
+    /// a gap.
     pub(super) fn is_past(&self, id: EventId) -> bool {
         self.last().is_some_and(|last| id <= last)
     }

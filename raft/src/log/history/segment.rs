@@ -48,7 +48,7 @@ impl EventId {
     }
 }
 
-/// File name without its ending, such as `audit-v1-00000000000000000042`.
+/// File name without its extension, such as `audit-v1-00000000000000000042`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct SegmentName {
     pub(super) class: EventClass,
@@ -64,7 +64,7 @@ impl fmt::Display for SegmentName {
 impl FromStr for SegmentName {
     type Err = ();
 
-    /// The ending `.seg` is optional.
+    /// The extension `.seg` is optional.
     fn from_str(text: &str) -> Result<Self, ()> {
         let text = text.strip_suffix(".seg").unwrap_or(text);
         let mut words = text.splitn(3, '-');
@@ -320,7 +320,7 @@ impl OpenSegment {
         self.name.first_index
     }
 
-    /// Reads an `.open` file after a restart, and cuts it before the first incomplete event.
+    /// Reads an `.open` file after a restart, and truncates it before the first incomplete event.
     pub(super) fn recover(dir: &Path, path: &Path, name: SegmentName) -> io::Result<RecoveredSegment> {
         let mut file =
             OpenOptions::new().read(true).write(true).open(path).map_err(|error| with_path(error, path))?;
@@ -414,8 +414,7 @@ impl SegmentReader {
 
     /// Reads the next event's frame into `frame_bytes` and checks it. Returns `None` at the end.
     ///
-    /// # Errors
-    /// `InvalidData` names the file if the frame is damaged.
+    /// # Errors `InvalidData` names the file if the frame is corrupt.
     pub(super) fn next(&mut self) -> io::Result<Option<EventId>> {
         Ok(self.next_with_time()?.map(|(id, _)| id))
     }
@@ -430,14 +429,14 @@ impl SegmentReader {
         }
     }
 
-    /// Works like [`SegmentReader::next`], but treats a damaged frame as the end.
+    /// Works like [`SegmentReader::next`], but treats a corrupt frame as the end.
     fn next_whole(&mut self) -> io::Result<Option<(EventId, WallTime)>> {
         if self.offset >= self.end {
             return Ok(None);
         }
         match self.read_frame()? {
             Ok(found) => Ok(Some(found)),
-            // The file is not torn but newer. Cutting it would destroy events that another binary wrote.
+            // The file is not torn but newer. Truncating it would destroy events that another binary wrote.
             Err(error @ EnvelopeError::Version(newer)) if newer > 1 => Err(io::Error::new(
                 io::ErrorKind::InvalidData,
                 format!("history segment {}: {error}", self.path.display()),

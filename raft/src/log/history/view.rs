@@ -24,7 +24,7 @@ pub enum HistoryError {
     /// The read has reached a gap that may still be filled.
     #[error("this node has not received {0} from the other nodes yet; try again, or ask another node")]
     Incomplete(HistoryGap),
-    /// `InvalidData` if a file is damaged; `NotFound` if it was merged or has expired since the view was taken.
+    /// `InvalidData` if a file is corrupt; `NotFound` if it was merged or has expired since the view was taken.
     #[error("the history cannot be read: {0}")]
     Io(#[from] io::Error),
 }
@@ -188,7 +188,7 @@ impl HistoryView {
 }
 
 impl ClassView {
-    /// Returns an index before which all events up to this time stand. Reads no file.
+    /// Returns an index that is after all events up to this time. Reads no file.
     pub fn index_after(&self, time: WallTime) -> LogIndex {
         let sealed = self.segments.sealed.iter().map(|sealed| (sealed.last_wall_time, sealed.last));
         let open = self.segments.open.iter().map(|open| (open.last_wall_time, open.last));

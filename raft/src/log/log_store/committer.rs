@@ -1,8 +1,8 @@
 //! The thread that owns the log's disk.
 //!
-//! It takes all queued operations, writes them as one group, syncs once, updates the high-water record, and
-//! only then calls back, in order. It never retries after an error: after a failed sync the content of the
-//! disk is unknown.
+//! The thread takes all queued operations, writes them as one group, syncs once, updates the high-water
+//! record, and only then calls back, in order. It never retries after an error: after a failed sync the
+//! content of the disk is unknown.
 
 use std::io;
 use std::panic::AssertUnwindSafe;
@@ -35,7 +35,7 @@ pub(super) const REMOVALS_PER_BATCH_MAX: usize = 1000;
 /// Longest time that a commit mark waits to be written together with another operation.
 const COMMITTED_DELAY_MAX: Duration = Duration::from_millis(50);
 
-/// Channel for the answer, which is sent once the operation is durable.
+/// Channel for the result, which is sent once the operation is durable.
 pub(super) type Completion = oneshot::Sender<io::Result<()>>;
 
 /// A request to the committer. Requests arrive in the order in which they changed the tail in memory.
@@ -130,7 +130,7 @@ pub(super) struct Committer<D> {
     queue: Receiver<QueuedOperation>,
     fatal: watch::Sender<Option<String>>,
     fail_after_appends: Option<u64>,
-    /// The group being written. Its operations are answered once it is durable or has failed.
+    /// The group being written. Its operations are acknowledged once it is durable or has failed.
     group: Vec<QueuedOperation>,
     /// An operation that was taken from the queue but must wait for the current group.
     held_over: Option<QueuedOperation>,
@@ -144,7 +144,7 @@ enum After {
     GoOn,
     /// All handles of the log were dropped.
     End,
-    /// The log was closed. The disk must be released before this is answered.
+    /// The log was closed. The disk must be released before this is acknowledged.
     Closed(Completion),
 }
 
@@ -193,7 +193,7 @@ impl<D: Disk> Committer<D> {
         }
     }
 
-    /// Writes one group, or does a piece of the deferred work if the queue is empty.
+    /// Writes one group, or does some of the deferred work if the queue is empty.
     fn round(&mut self) -> io::Result<After> {
         match self.gather() {
             Ok(()) => {}
@@ -313,7 +313,7 @@ impl<D: Disk> Committer<D> {
         Ok(())
     }
 
-    /// Tells the callers of the group that their operations are durable.
+    /// Notifies the callers of the group that their operations are durable.
     fn answer(&mut self) {
         for queued in self.group.drain(..) {
             match queued.operation {

@@ -62,7 +62,7 @@ pub(super) enum FormatError {
     EntryTooLarge { index: u64, entry_bytes: usize },
 }
 
-/// The single values that are stored beside the entries.
+/// The single values that are stored in addition to the entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum Meta {

@@ -1,4 +1,4 @@
-//! A small record beside the log that says how much of the log was acknowledged.
+//! A small record, stored separately from the log, of how much of the log was acknowledged.
 //!
 //! After a power cut sled silently removes a torn tail. The log may then be shorter than what this node
 //! acknowledged, and nothing in the log itself shows it. The high-water record is written and synced after

@@ -17,7 +17,7 @@ pub enum Durability {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogStoreOptions {
     pub durability: Durability,
-    /// Memory for entries that are answered without reading the disk. Entries that are not yet written are
+    /// Memory for entries that are returned without reading the disk. Entries that are not yet written are
     /// held in addition; [`LogStoreOptions::queue_bytes_max`] limits those.
     pub tail_cache_bytes: usize,
     /// Size of the entries that may wait for the disk before `append` waits.
@@ -84,7 +84,7 @@ pub enum OpenError {
 
 impl OpenError {
     /// Whether this node may have forgotten acknowledged writes, and so must not vote under its identity
-    /// again. It may rejoin under a new identity, with its data put aside.
+    /// again. It may rejoin under a new identity, with its data moved away.
     pub fn fences_the_node(&self) -> bool {
         matches!(self, Self::LostWrites { .. } | Self::Damaged { .. })
     }

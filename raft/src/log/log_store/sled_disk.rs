@@ -1,8 +1,8 @@
-//! The disk used in production: sled, with the high-water file beside it.
+//! The disk used in production: sled, and a separate high-water file.
 //!
 //! On Linux, sled 0.34.7 calls `sync_file_range` where a disk flush is needed. Every group is therefore
 //! followed by `fdatasync` of sled's data file, through a second descriptor. sled may panic or hang on a
-//! damaged file, so it is opened on a separate thread with a deadline.
+//! corrupt file, so it is opened on a separate thread with a deadline.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -174,7 +174,7 @@ pub(super) fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     panic.downcast_ref::<String>().cloned().unwrap_or_else(|| "no message".to_owned())
 }
 
-/// sled takes a snapshot file that a crash left half-written for a complete but damaged one. These snapshots
+/// sled takes a snapshot file that a crash left half-written for a complete but corrupt one. These snapshots
 /// only save time, so unfinished ones are deleted.
 fn remove_unfinished_snapshots(sled_dir: &Path) -> io::Result<()> {
     for file in fs::read_dir(sled_dir)? {

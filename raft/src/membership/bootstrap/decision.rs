@@ -2,9 +2,9 @@
 //!
 //! Why there is never a second founder: a founder holds the grants of N nodes, its own among them. A node
 //! gives one grant at a time, and makes it durable before it answers. It takes the grant back only when the
-//! candidate itself has said that it durably renounced that candidacy, and a candidate renounces only before
-//! it founds. [`BootstrapConfig::check`] ensures that any two sets of N nodes have a node in common. So every
-//! founder holds a grant that no other founder can have.
+//! candidate itself has reported that it durably renounced that candidacy, and a candidate renounces only
+//! before it founds. [`BootstrapConfig::check`] ensures that any two sets of N nodes have a node in common.
+//! So every founder holds a grant that no other founder can have.
 //!
 //! Why the start does not get stuck while all nodes are there: only the node with the lowest UUID asks for
 //! grants. If two nodes ask, because they saw different nodes, the higher one renounces as soon as it sees
@@ -32,7 +32,7 @@ pub struct BootstrapConfig {
 pub struct SeedReply {
     /// Address that was dialled.
     pub dialled: String,
-    /// Address at which the seed says it listens.
+    /// The peer address that the seed advertises.
     pub peer_address: String,
     pub node_uuid: NodeUuid,
     /// The cluster it belongs to, if any.
@@ -67,12 +67,12 @@ pub enum BootstrapStep {
     Release { candidacy: Candidacy },
     /// Do nothing until something changes.
     Wait {
-        /// Tells people what the node waits for.
+        /// Explains what the node waits for.
         reason: String,
     },
     /// Stop, because these settings can never lead to a cluster.
     Refuse {
-        /// Tells people what is wrong and what to do.
+        /// Explains what is wrong and what to do.
         reason: String,
     },
 }
@@ -104,7 +104,7 @@ impl BootstrapConfig {
         Ok(())
     }
 
-    /// Whether the list names enough nodes. Nodes outside it then neither stand nor vote.
+    /// Whether the list names enough nodes. Nodes outside it then neither become candidates nor vote.
     fn only_seeds_take_part(&self, expect: u32) -> bool {
         self.seeds.len() >= expect as usize
     }

@@ -41,7 +41,7 @@ fn settings(own: u128, seeds: &[u128], expect: Option<u32>) -> BootstrapConfig {
     }
 }
 
-/// The answer of node `number` while it waits for a cluster of three.
+/// The response of node `number` while it waits for a cluster of three.
 fn waits(number: u128) -> SeedReply {
     SeedReply {
         dialled: format!("n{number}:1"),

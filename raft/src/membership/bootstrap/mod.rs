@@ -40,7 +40,7 @@ const SAY_AGAIN_AFTER: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BootstrapOutcome {
-    /// This node has the sole right to found this cluster. The identity file already says so.
+    /// This node has the sole right to found this cluster. The identity file already records that.
     Found { cluster_id: ClusterId },
     /// A cluster has admitted this node.
     Join(Admitted),

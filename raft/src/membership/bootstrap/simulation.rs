@@ -41,7 +41,7 @@ enum Action {
         node: usize,
         mask: u8,
     },
-    /// A node takes the next step on the answers that it saw last, however old they are.
+    /// A node takes the next step on the responses that it saw last, however old they are.
     Act {
         node: usize,
     },

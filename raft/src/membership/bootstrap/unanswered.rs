@@ -1,4 +1,4 @@
-//! Explains why nobody answers at an address that `--join` names. Logs one line for each address soon after
+//! Explains why no node responds at an address that `--join` names. Logs one line for each address soon after
 //! the start, and repeats it rarely. The cause is found by trying the connection again step by step.
 
 use std::collections::BTreeMap;

@@ -304,7 +304,7 @@ fn who_is_gone_for_good_is_removed_unless_it_votes_or_was_just_heard() {
     assert_eq!(plan(&gone(view(&[1, 2, 3], &[4]))), None);
 }
 
-/// Any cluster of up to nine nodes, some of them silent, draining, removed or behind.
+/// Any cluster of up to nine nodes, some of them unresponsive, draining, removed or behind.
 fn any_view() -> impl Strategy<Value = MembershipView> {
     let node = (0..3_u8, any::<[bool; 5]>(), 0..600_u64);
     (proptest::collection::vec(node, 1..10), 1..4_usize).prop_map(|(nodes, third)| {

@@ -33,14 +33,14 @@ pub struct AbTest {
     alpha: Option<Probability>,
     /// Correction for comparing several arms. Default: holm.
     correction: Option<Word<Correction>>,
-    /// Whether the winner gets everything by itself, or a person decides.
+    /// Whether the winner is promoted automatically, or a user decides.
     decide: Option<Decide>,
     /// Share of the traffic that takes part. The rest goes to the stable version.
     #[serde(alias = "enrollment")]
     enrolment: Option<Portion>,
     /// How many rewards every arm needs before a decision. Default: 100.
     min_rewards: Option<Count>,
-    /// After which the test ends without a winner. Default: 14d.
+    /// The time after which the test ends without a winner. Default: 14d.
     max_duration: Option<ManifestDuration>,
     /// Metrics that must not get worse.
     guardrails: Option<Vec<GuardrailForm>>,
@@ -71,18 +71,18 @@ pub struct BanditForm {
     arms: Arms,
     /// How weights follow rewards. Default: thompson.
     policy: Option<Policy>,
-    /// The reward that the arms are judged by.
+    /// The reward by which the arms are compared.
     reward: Option<RewardForm>,
-    /// No arm gets less. Default: 1%.
+    /// The minimum weight of each arm. Default: 1%.
     floor: Option<Portion>,
-    /// After which a reward counts half.
+    /// The time after which a reward counts half.
     half_life: Option<ManifestDuration>,
     /// Shortest time between two changes of the weights. Default: 10s.
     publish_every: Option<ManifestDuration>,
     /// Share of the traffic that takes part. The rest goes to the stable version.
     #[serde(alias = "enrollment")]
     enrolment: Option<Portion>,
-    /// When the best arm gets everything.
+    /// When the best arm gets all traffic.
     #[serde(default, deserialize_with = "present")]
     stop: Option<Stop>,
 }
@@ -96,9 +96,9 @@ enum Policy {
     Thompson {},
     /// The best arm so far, and sometimes a random one.
     EpsilonGreedy {
-        /// How often a random one at the start. Default: 10%.
+        /// The initial probability of choosing a random arm. Default: 10%.
         epsilon: Option<Probability>,
-        /// Rewards after which that has halved. Default: 1000.
+        /// The number of rewards after which `epsilon` has halved. Default: 1000.
         half_after: Option<Count>,
     },
     /// By upper confidence bounds.
@@ -110,15 +110,15 @@ enum Policy {
     },
 }
 
-/// When the best arm gets everything. All of it must hold.
+/// The conditions under which the best arm gets all traffic. All of them must hold.
 #[derive(Debug, Clone, Copy, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 struct Stop {
-    /// That it is the best. Default: 95%.
+    /// The minimum probability that the arm is the best. Default: 95%.
     probability_best: Option<Probability>,
-    /// In every arm. Default: 100.
+    /// The minimum number of rewards in every arm. Default: 100.
     min_rewards: Option<Count>,
-    /// Per decision, if it is not the best.
+    /// The limit on the expected loss per prediction, in case the arm is not the best.
     expected_loss: Option<Decimal>,
 }
 

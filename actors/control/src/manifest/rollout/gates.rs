@@ -13,15 +13,15 @@ use super::super::values::{Count, Decimal, Portion, Probability, Text, Window, W
 #[derive(Debug, Clone, Copy, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum GateForm {
-    /// The part of requests that fail.
+    /// The share of requests that fail.
     ErrorRate(AtMost),
-    /// How much more requests fail than of the stable version.
+    /// The candidate's error rate minus that of the stable version.
     ErrorRateDifference(AtMost),
     LatencyP50(Ratio),
     LatencyP90(Ratio),
     LatencyP95(Ratio),
     LatencyP99(Ratio),
-    /// The part of the copies that get the same answer.
+    /// The share of shadow requests that get the same prediction.
     Agreement(AtLeast),
     /// The mean reward, compared with the stable version.
     RewardDifference(Worse),
@@ -41,7 +41,7 @@ macro_rules! gate {
             min_samples: Option<Count>,
             /// How often the gate may be wrong. Default: 5%.
             alpha: Option<Probability>,
-            /// How far back it looks, such as 5m; or stage.
+            /// The time window of the gate, such as 5m; or stage.
             window: Option<Window>,
         }
 

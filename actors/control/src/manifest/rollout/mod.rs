@@ -102,7 +102,7 @@ impl Words for OnInconclusive {
 }
 
 /// `document` is known to have the kind `Rollout`. `written` is the same document, with numbers and booleans as
-/// the texts in the file.
+/// the strings in the file.
 pub fn read(document: &Value, written: &Value) -> Parsed<RolloutManifest> {
     let (name, form): (String, RolloutForm) = envelope::read(document, written)?;
     let name = at("metadata.name", parse(&name))?;

@@ -18,7 +18,7 @@ impl Words for RewardKind {
         &[("conversion", Self::Conversion), ("mean", Self::Unbounded)];
 }
 
-/// The reward that the arms are judged by.
+/// The reward by which the arms are compared.
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(untagged)]
@@ -74,13 +74,13 @@ macro_rules! with_reward {
 }
 
 with_reward! {
-    /// A reward that is said in full.
+    /// A reward with all its settings.
     RewardFields {}
 }
 with_reward! {
     /// A metric that must not get worse.
     GuardrailForm {
-        /// As feedback names it.
+        /// The name of the metric in feedback.
         metric: Text<MetricName>,
         /// How much worse it may get: a percentage of the mean of the control, or a number.
         max_drop: Shortfall,

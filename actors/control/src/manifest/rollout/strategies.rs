@@ -13,16 +13,16 @@ use super::VersionChoice;
 use super::gates::{GateForm, gates};
 use crate::duration::ManifestDuration;
 
-/// The new version is loaded beside the old one and takes the traffic in steps.
+/// The new version is loaded next to the old one and takes the traffic in steps.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct BlueGreen {
-    /// Copies before traffic.
+    /// Shadow traffic before the first step.
     #[serde(default, deserialize_with = "present")]
     validate: Option<BeforeTraffic>,
     /// Weights of green; they grow and end with 100.
     steps: Option<Vec<Portion>>,
-    /// How long each stands. Default: 5m.
+    /// The duration of each step. Default: 5m.
     every: Option<ManifestDuration>,
     /// How long blue stays loaded. Default: 1h.
     keep_blue_warm: Option<ManifestDuration>,
@@ -32,7 +32,7 @@ pub struct BlueGreen {
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Canary {
-    /// They grow and end with 100.
+    /// The steps. Their weights increase and end with 100.
     steps: Vec<Step>,
 }
 
@@ -42,11 +42,12 @@ struct Step {
     weight: Portion,
     /// A time, or untilApproved.
     pause: Option<Until>,
-    /// Conditions for this step, beside the gates of the rollout.
+    /// Conditions for this step, in addition to the gates of the rollout.
     gates: Option<Vec<GateForm>>,
 }
 
-/// Declares the fields of copies, whose time has one name as a strategy and another before traffic.
+/// Declares the fields for shadow traffic. Its duration has one name in the strategy, and another in
+/// `validate`.
 macro_rules! copies {
     ($(#[$doc:meta])* $name:ident, $hold:ident) => {
         $(#[$doc])*
@@ -55,9 +56,9 @@ macro_rules! copies {
         pub struct $name {
             /// How long copies are compared. Default: 10m.
             $hold: Option<ManifestDuration>,
-            /// How many must be compared. Default: 1000.
+            /// How many requests must be compared. Default: 1000.
             min_requests: Option<Count>,
-            /// The part of the requests that is copied.
+            /// The share of the requests that is copied.
             portion: Option<Portion>,
             /// Conditions for the requests that are copied: all of them must hold.
             when: Option<Vec<ConditionForm>>,
@@ -79,11 +80,11 @@ macro_rules! copies {
 }
 
 copies! {
-    /// Copies that the new version gets before any traffic.
+    /// Shadow requests that the new version gets before any live traffic.
     BeforeTraffic, shadow
 }
 copies! {
-    /// The candidate gets copies of requests, and clients never see its answers.
+    /// The candidate gets copies of requests, and clients never see its predictions.
     ShadowOnly, r#for
 }
 

@@ -85,7 +85,7 @@ fn a_million_past_decisions_are_replayed_from_their_ids_and_the_events_to_the_by
     for number in 0..CHANGES {
         change(&mut cluster, number);
         if number == CHANGES / 2 {
-            // From now on, ids contain the version that a rollout drew.
+            // From now on, ids contain the version that a rollout assigned.
             cluster.raise(FEATURE_LEVEL_SUPPORTED.get());
         }
         let table = RoutingTable::default().updated(&cluster.state).unwrap();

@@ -7,7 +7,7 @@ use starling_serving::placement::availability::{Availability, TrafficChange};
 
 use super::{Decided, PlanInput};
 
-/// A rollback is deferred only if it would move traffic from a version that answers to one that cannot.
+/// A rollback is deferred only if it would move traffic from a version that can serve to one that cannot.
 pub(super) fn defer(input: &PlanInput<'_>, decided: Decided) -> Decided {
     if input.absent.is_empty() {
         return decided;

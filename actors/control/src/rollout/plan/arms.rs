@@ -17,7 +17,7 @@ use super::super::report::NextStep;
 use super::super::{bandit_analysis, experiment_analysis};
 use super::{ArmsAnalysis, Decided, ManualAction, PlanInput, evidence_of, open_gates};
 
-/// Looks at the arms. Returns [`ArmsAnalysis::None`] if their rewards cannot be judged.
+/// Evaluates the arms. Returns [`ArmsAnalysis::None`] if their rewards cannot be evaluated.
 pub(super) fn analyze(input: &PlanInput<'_>, kept: &experiment_analysis::RunningPValues) -> ArmsAnalysis {
     let looked = match &input.rollout.spec.strategy {
         Strategy::AbTest(experiment) => {
@@ -126,7 +126,7 @@ pub(super) fn decide_experiment(
     Decided { command: None, next: NextStep { what, waits_for, not_before }, needs_person }
 }
 
-/// For the undecided arm that is closest to a decision.
+/// Estimates how many more users are needed, for the undecided arm that is closest to a decision.
 fn users_needed(look: &experiment_analysis::ExperimentAnalysis, measures: &Measures) -> Option<String> {
     let open = look.outcome.arms.iter().filter(|it| matches!(it.better.verdict, Verdict::Inconclusive(_)));
     let growth = |comparison: &&ArmComparison| comparison.growth_needed.unwrap_or(f64::INFINITY);
@@ -148,7 +148,7 @@ fn winner_found(input: &PlanInput<'_>, winner: &str, reason: &str) -> ManualActi
     ))
 }
 
-/// Without a winner, the control keeps everything. If there is a winner that only a person may promote, the
+/// Without a winner, the control keeps all traffic. If there is a winner that only a user may promote, the
 /// test is held.
 fn time_is_up(
     input: &PlanInput<'_>,
@@ -332,14 +332,14 @@ pub(super) fn decide_bandit(
     }
 }
 
-/// Before an arm gets everything, it must have answered at least once, whatever its rewards say. They may
-/// belong to answers that the stable version gave in its place.
+/// Before an arm gets all traffic, it must have served at least one request, whatever its rewards are. They
+/// may belong to requests that the stable version served as its fallback.
 fn first_answer(input: &PlanInput<'_>, winner: Ordinal) -> Option<String> {
     let has_answered = input.measures.answered_by(winner) > 0;
     (!has_answered).then(|| format!("the first answer of {}", input.label(winner)))
 }
 
-/// Returns the weights of the plan if all rewards behind the present weights were taken back. Arms in
+/// Returns the weights of the plan if all rewards behind the present weights were retracted. Arms in
 /// quarantine have left their weights to the others, which keep them; then the result is `None`.
 fn weights_without_learning(
     input: &PlanInput<'_>,

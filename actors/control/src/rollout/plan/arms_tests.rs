@@ -382,7 +382,7 @@ fn an_arm_that_loses_its_units_holds_the_test_and_even_shares_do_not() {
     // The units come from every hundredth bucket of both arms, as they should.
     world.units((0..1_000_000).step_by(100));
     assert_eq!(waits(&world.step()), "0 of 200 rewards of arm 'b'");
-    // As many units come again, but every fifth unit of the second arm got no answer.
+    // As many units come again, but every fifth unit of the second arm got no response.
     world.units((50..1_000_000).step_by(100).filter(|bucket| *bucket < 500_000 || bucket % 500 != 50));
     world.conversions(CANDIDATE, 5_000, 3_500);
     let plan = world.step();

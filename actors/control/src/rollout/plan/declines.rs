@@ -1,5 +1,5 @@
-//! Holds a rollout whose candidate declines clearly more requests than the stable version. Declined requests are no
-//! errors, so no gate sees them, and only a person knows whether the new rule is meant.
+//! Holds a rollout whose candidate declines clearly more requests than the stable version. Declined requests are
+//! not errors, so no gate sees them, and only a user knows whether the new rule is intended.
 
 use starling_domain::rollouts::RolloutPhase;
 use starling_domain::{Ordinal, Rollout, RolloutCommand};
@@ -10,14 +10,14 @@ use starling_statistics::verdict::{RequiredEvidence, TestSettings, Verdict, rate
 use super::super::gates::tried_versions;
 use super::{Decided, PlanInput};
 
-/// The difference between the shares that needs no decision.
+/// The tolerated difference between the shares of declined requests.
 const MARGIN: f64 = 0.05;
 const RIGOR: TestSettings =
     TestSettings { alpha: Alpha::FIVE_PERCENT, samples_min: 10, demand: RequiredEvidence::Proven };
 /// The beginning of the reason for such a hold.
 const HELD: &str = "declined requests: ";
 
-/// Whether the rollout is held for this reason. Whoever lets it go on has accepted the declined requests.
+/// Whether the rollout is held for this reason. A user who resumes it has accepted the declined requests.
 pub(super) fn are_reported(rollout: &Rollout) -> bool {
     matches!(&rollout.phase, RolloutPhase::Held { why } if why.starts_with(HELD))
 }
@@ -30,7 +30,7 @@ pub(super) fn hold(input: &PlanInput<'_>) -> Option<Decided> {
     let of_stable = counts(of_stable.unwrap_or(&measures.earlier));
     let describe = |version: Ordinal| {
         let live = measures.requests.get(&version).map(|cell| (of_stable, counts(cell)));
-        // Only requests that got an answer are copied.
+        // Only requests that got a response are copied.
         let copied =
             measures.copies.get(&version).map(|it| (it.declined, it.declined + it.compared + it.errors));
         let mut pairs = live.into_iter().chain(copied.map(|own| ((0, own.1), own)));

@@ -11,7 +11,7 @@ use super::{ManualAction, RolloutPlan};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Measures after some minutes, and looks at the rollout.
+/// Measures after some minutes, and evaluates the rollout.
 fn measure(world: &mut World, minutes: u32, obstacle: Option<&str>) -> RolloutPlan {
     world.pass(MINUTE * minutes);
     let found = obstacle.map(|reason| QualityProgress::blocked(0, reason)).unwrap_or_default();

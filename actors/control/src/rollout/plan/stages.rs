@@ -1,5 +1,5 @@
 //! Decides the next step of a rollout that goes from stage to stage: whether a stage is over, what it still
-//! waits for, and what happens if its gates cannot tell.
+//! waits for, and what happens if its gates are inconclusive.
 
 use starling_domain::rollouts::spec::OnInconclusive;
 use starling_domain::rollouts::stages::{Stage, StageKind};
@@ -50,7 +50,7 @@ pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult])
     let open_since = blocked.map_or(over_at, |(since, _)| since.max(over_at));
     let is_patient = blocked.is_none() && gates.iter().any(|gate| gate.awaits_labels())
         || input.until(open_since.plus_micros(timeout)).is_some();
-    // A stage that waits for approval is never held for inconclusive gates, so a person is needed then too.
+    // A stage that waits for approval is never held for inconclusive gates, so a user is needed then too.
     let is_ready = open.is_empty() || !is_patient;
     let needs_person = (approval.is_some() && is_ready && input.behind_fence.is_empty())
         .then(|| approval_needed(input, &what, !open.is_empty()))
@@ -62,7 +62,7 @@ pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult])
         return waiting;
     }
 
-    // An outage is no reason to roll back, and none to go on.
+    // During an outage, the rollout neither rolls back nor advances.
     if !input.outages.is_empty() {
         let reason = format!("the rollout has waited in vain for {}", input.outages.join("; "));
         let step = input.step(reason.clone(), evidence_of(&gates));
@@ -122,8 +122,8 @@ fn go_on(input: &PlanInput<'_>, gates: &[&GateResult], reason: String, what: Str
     Decided::doing(command, what)
 }
 
-/// Tells how many requests the stage still needs. Unless a person has approved the end of the stage, it needs
-/// at least one, even without any gate.
+/// Describes how many requests the stage still needs. Unless a user has approved the end of the stage, it
+/// needs at least one, even without any gate.
 fn too_few_requests(input: &PlanInput<'_>, stage: &Stage) -> Option<String> {
     let candidate = *input.rollout.spec.candidate()?;
     let (have, what) = match stage.kind {

@@ -343,7 +343,7 @@ fn copies_are_validated_before_any_traffic_shifts() {
         every: Millis::from_secs(60),
         keep_warm: Millis::from_secs(60),
     };
-    // Copies give way to requests, so their latency takes no version back.
+    // Shadow requests run at a lower priority, so their latency causes no rollback.
     let gates = vec![gate(GateTest::Agreement { min: ppm(950_000) }), p99_ratio(1.2)];
     let mut world = World::start(spec(strategy, gates));
     world.pass(MINUTE);
@@ -423,8 +423,8 @@ impl World {
 }
 
 proptest! {
-    /// The counts and the times of the looks may be any. The rollout never goes on with a gate that has not
-    /// passed, every command is accepted, and the same scene gives the same plan.
+    /// The counts and the times of the evaluations may be any. The rollout never goes on with a gate that has
+    /// not passed, every command is accepted, and the same scene gives the same plan.
     #[test]
     fn nothing_goes_on_with_a_gate_that_has_not_passed(
         looks in prop::collection::vec((0_u64..400, 0_u64..8, 0_u64..40), 1..40),

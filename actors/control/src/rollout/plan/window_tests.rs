@@ -1,4 +1,4 @@
-//! Gates look at the last window, and at the whole stage if the window has too few requests.
+//! Tests that gates use the last window, or the whole stage if the window has too few requests.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ fn for_an_hour(gate: Gate) -> World {
 }
 
 impl World {
-    /// In each minute there are this many requests and errors, and a look at the end.
+    /// In each minute there are this many requests and errors, and an evaluation at the end.
     fn minutes(&mut self, minutes: u64, requests: u64, errors: u64) -> RolloutPlan {
         let mut plan = self.look();
         for _ in 0..minutes {

@@ -1,4 +1,4 @@
-//! The stored bytes, pinned; and what is refused.
+//! Tests the exact stored bytes, and that invalid ones are refused.
 
 use super::*;
 
