@@ -356,7 +356,7 @@ impl ClusterNode {
         self.autopilot.abort();
         self.consensus.transfer_leadership(remaining() / 2).await;
         if let Err(error) = self.consensus.raft().shutdown().await {
-            tracing::warn!(%error, "the Raft core did not end as it should");
+            tracing::warn!(%error, "the Raft core did not shut down cleanly");
         }
         for task in &self.tasks {
             task.abort();
@@ -371,7 +371,7 @@ impl ClusterNode {
             tracing::warn!(%error, "the history was not flushed; what is missing is made again from the log");
         }
         if let Err(error) = self.log.close().await {
-            tracing::warn!(%error, "the log was not closed as it should");
+            tracing::warn!(%error, "the Raft log was not closed cleanly");
         }
         drop(self.data_dir);
         tracing::info!(node = %self.consensus.node_id(), "left the cluster for now");

@@ -72,7 +72,7 @@ pub enum ProposeError {
     #[error("the write was not accepted: {0}")]
     Unavailable(String),
     /// The command may or may not be carried out later. Retry with the same request id.
-    #[error("the write was not confirmed within {0:?}; ask again with the same request id")]
+    #[error("the write was not confirmed within {0:?}; try again with the same request id")]
     TimedOut(Duration),
 }
 
@@ -280,7 +280,7 @@ impl Consensus {
             }
         };
         if tokio::time::timeout(timeout, settled).await.is_err() {
-            tracing::warn!("a change of who votes is still under way");
+            tracing::warn!("a change of the voters is still under way");
         }
     }
 
@@ -356,7 +356,10 @@ impl Core {
                 "this node leads but has lost its quorum: {reached} of {voters} voters can be reached"
             ),
             Some(leader) => {
-                format!("node {leader}, which led, is silent: {reached} of {voters} voters can be reached")
+                format!(
+                    "node {leader}, the last leader, is unresponsive: {reached} of {voters} voters can be \
+                     reached"
+                )
             }
             None => format!("no leader is known: {reached} of {voters} voters can be reached"),
         }
@@ -406,7 +409,7 @@ impl Core {
         match answer.into_inner().result {
             Some(WireReadIndex::Index(index)) => Ok(LogIndex::new(index)),
             Some(WireReadIndex::NotLeader(_)) => Err(format!("node {leader} does not lead any more")),
-            None => Err(format!("node {leader} gave an empty answer")),
+            None => Err(format!("node {leader} gave an empty response")),
         }
     }
 

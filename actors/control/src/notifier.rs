@@ -167,7 +167,7 @@ impl Notifier {
                 Err(HistoryError::Io(error)) => return Err(error),
             };
         if !missing.is_empty() {
-            tracing::warn!("this node lacks {missing}, so notifications about them are not sent");
+            tracing::warn!("this node is missing {missing}, so notifications about them are not sent");
         }
         Ok(read)
     }

@@ -97,11 +97,12 @@ impl Kind for Token {
             return Err(FieldError::new("spec.sha256", problem.to_owned()));
         }
         if self.role == Role::Admin && !self.models.is_empty() {
-            let problem = "is admin, which changes the whole cluster: leave `models` out, or say deployer";
+            let problem =
+                "is admin, which changes the whole cluster: leave `models` out, or use the role deployer";
             return Err(FieldError::new("spec.role", problem.to_owned()));
         }
         if self.code == Some(true) && self.role < Role::Deployer {
-            let problem = "is for those who push models: say the role deployer, or leave it out";
+            let problem = "is for tokens that push models: use the role deployer, or leave it out";
             return Err(FieldError::new("spec.code", problem.to_owned()));
         }
         if self.requests_per_second == Some(0) {
@@ -229,7 +230,7 @@ mod tests {
         let said = refusal(json!({ "role": "viewer", "sha256": hash, "expires": "soon" }));
         assert!(said.contains("must be a time"), "{said}");
         let said = refusal(json!({ "role": "predictor", "sha256": hash, "code": true }));
-        assert!(said.starts_with("spec.code: is for those who push models"), "{said}");
+        assert!(said.starts_with("spec.code: is for tokens that push models"), "{said}");
         assert!(serde_json::from_value::<Token>(json!({ "role": "anyone", "sha256": hash })).is_err());
     }
 }

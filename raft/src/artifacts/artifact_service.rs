@@ -105,12 +105,12 @@ impl Artefacts for ArtifactService {
         let FetchRequest { sha256, offset, length } = request.into_inner();
         let digest = digest(&sha256)?;
         let slot = self.fetches.clone().try_acquire_owned().map_err(|_| {
-            Status::resource_exhausted(format!("{FETCHES_AT_ONCE} fetches are under way; ask again"))
+            Status::resource_exhausted(format!("{FETCHES_AT_ONCE} fetches are under way; try again"))
         })?;
         let path = self
             .store
             .path(digest)
-            .ok_or_else(|| Status::not_found(format!("this node does not hold artefact {digest}")))?;
+            .ok_or_else(|| Status::not_found(format!("this node does not hold artifact {digest}")))?;
         let range = FileRange::open(path, offset, length, slot).await?;
         let chunks = futures::stream::try_unfold(range, |mut range| async move {
             let chunk = range.next_chunk().await?;
@@ -137,7 +137,7 @@ impl FileRange {
         let mut file = File::open(path).await.map_err(unreadable)?;
         let size_bytes = file.metadata().await.map_err(unreadable)?.len();
         let available = size_bytes.checked_sub(offset).ok_or_else(|| {
-            Status::out_of_range(format!("offset {offset} lies behind the end of {size_bytes} bytes"))
+            Status::out_of_range(format!("offset {offset} is beyond the end of {size_bytes} bytes"))
         })?;
         let remaining_bytes = if length == 0 { available } else { length.min(available) };
         file.seek(io::SeekFrom::Start(offset)).await.map_err(unreadable)?;
@@ -157,7 +157,7 @@ impl FileRange {
 }
 
 fn unreadable(error: io::Error) -> Status {
-    Status::internal(format!("the artefact cannot be read: {error}"))
+    Status::internal(format!("the artifact cannot be read: {error}"))
 }
 
 #[allow(clippy::result_large_err)]

@@ -96,10 +96,10 @@ impl ArtifactStore {
             Err(error) => return Some(Some(format!("its file cannot be read: {error}"))),
         };
         let damaged = ArtifactError::Damaged { digest, aside };
-        tracing::error!(%damaged, "a file is fetched anew from a peer");
+        tracing::error!(%damaged, "a file is fetched again from a peer");
         Some(Some(match self.ensure_local(digest, size_bytes, MENDED_WITHIN).await {
-            Ok(_) => "its file was damaged, and was fetched anew from a peer".to_owned(),
-            Err(error) => format!("its file is damaged: {error}; push the model again"),
+            Ok(_) => "its file was corrupt, and was fetched again from a peer".to_owned(),
+            Err(error) => format!("its file is corrupt: {error}; push the model again"),
         }))
     }
 }

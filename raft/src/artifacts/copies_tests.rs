@@ -270,7 +270,7 @@ async fn a_file_that_rotted_here_is_found_out_and_fetched_anew_or_said_to_be_dam
     std::fs::remove_file(second.store.path(digest()).unwrap()).unwrap();
     let short = Duration::from_secs(1);
     let refusal = first.store.ensure_local(digest(), SIZE_BYTES as u64, short).await.unwrap_err().to_string();
-    assert!(refusal.contains("the file that was here is damaged and lies in "), "{refusal}");
+    assert!(refusal.contains("the file that was here is corrupt and was moved to "), "{refusal}");
     // An artifact that is pushed again replaces the corrupt file.
     first.push().await;
     first.store.check(digest()).unwrap();

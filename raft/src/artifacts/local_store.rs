@@ -229,7 +229,7 @@ impl LocalStore {
             remove_if_there(fs::remove_file(self.damaged_place(digest)))?;
             remove_if_there(fs::remove_dir_all(self.unpacked_place(digest)))?;
             registered.deleted(digest);
-            tracing::info!(%digest, "artefact deleted: no version refers to it");
+            tracing::info!(%digest, "artifact deleted: no version refers to it");
             deleted.push(digest);
         }
         Ok(deleted)
@@ -262,7 +262,7 @@ impl Drop for PartialFile {
             // The file was moved to its final path, or never created.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => {
-                tracing::warn!(path = %self.path.display(), %error, "a partial artefact stays until the next start")
+                tracing::warn!(path = %self.path.display(), %error, "a partial artifact stays until the next start")
             }
             Ok(()) => {}
         }

@@ -43,21 +43,21 @@ const RETRY_PAUSE: Duration = Duration::from_millis(300);
 
 #[derive(Debug, thiserror::Error)]
 pub enum ArtifactError {
-    #[error("artefact store at {path}: {source}")]
+    #[error("artifact store at {path}: {source}")]
     Io {
         /// The file or folder that could not be read or written.
         path: PathBuf,
         source: io::Error,
     },
     /// The bytes do not have the announced digest.
-    #[error("artefact has SHA-256 {found} instead of {expected}; send it again")]
+    #[error("artifact has SHA-256 {found} instead of {expected}; send it again")]
     DigestMismatch {
         /// The announced digest.
         expected: ArtifactDigest,
         /// The digest of the bytes that were received.
         found: ArtifactDigest,
     },
-    #[error("artefact is larger than {limit_bytes} bytes (config key `max_artefact_bytes`)")]
+    #[error("artifact is larger than {limit_bytes} bytes (config key `max_artefact_bytes`)")]
     TooLarge {
         /// Largest size allowed, from the configuration.
         limit_bytes: u64,
@@ -65,20 +65,20 @@ pub enum ArtifactError {
     #[error(transparent)]
     NoRoom(#[from] DiskFull),
     /// The file on this node has changed since it was verified.
-    #[error("the file of artefact {digest} on this node is damaged; it was put aside as {aside}")]
+    #[error("the file of artifact {digest} on this node is corrupt; it was quarantined as {aside}")]
     Damaged {
         digest: ArtifactDigest,
         /// Path to which the corrupt file was moved.
         aside: PathBuf,
     },
     /// No reachable peer has the artifact.
-    #[error("artefact {digest} could not be fetched from any peer: {reason}")]
+    #[error("artifact {digest} could not be fetched from any peer: {reason}")]
     NotFetched {
         digest: ArtifactDigest,
         /// The error of each peer.
         reason: String,
     },
-    #[error("artefact {digest} is held by {holders} of {voters} voters, a majority is needed: {reason}")]
+    #[error("artifact {digest} is held by {holders} of {voters} voters, a majority is needed: {reason}")]
     NoMajority {
         digest: ArtifactDigest,
         /// Number of voters that hold it.
@@ -172,7 +172,7 @@ impl ArtifactStore {
     /// this disk. Must be called only once.
     pub fn connect(&self, artifact_peers: Arc<dyn ArtifactPeers>) {
         if self.inner.artifact_peers.set(artifact_peers).is_err() {
-            tracing::error!("the artefact store was connected twice; the first connection stands");
+            tracing::error!("the artifact store was connected twice; the first connection is kept");
         }
     }
 
@@ -228,7 +228,7 @@ impl ArtifactStore {
     async fn free_space(&self, size_bytes: u64) {
         let shelf = self.inner.shelf.clone();
         if let Err(error) = blocking(move || shelf.free_space(size_bytes)).await {
-            tracing::warn!(%error, "unused artefacts could not be removed");
+            tracing::warn!(%error, "unused artifacts could not be removed");
         }
     }
 
@@ -256,7 +256,8 @@ impl ArtifactStore {
         let damaged = self.inner.shelf.damaged_place(digest);
         let not_fetched = |mut reason: String| {
             if damaged.is_file() {
-                reason += &format!("; the file that was here is damaged and lies in {}", damaged.display());
+                reason +=
+                    &format!("; the file that was here is corrupt and was moved to {}", damaged.display());
             }
             ArtifactError::NotFetched { digest, reason }
         };
@@ -360,8 +361,8 @@ impl ArtifactStore {
                 }
             };
             match &end {
-                Ok(()) => tracing::info!(%digest, "artefact fetched from peers"),
-                Err(reason) => tracing::warn!(%digest, %reason, "artefact could not be fetched"),
+                Ok(()) => tracing::info!(%digest, "artifact fetched from peers"),
+                Err(reason) => tracing::warn!(%digest, %reason, "artifact could not be fetched"),
             }
             // The transfer leaves the table before its end is announced, so that a caller that learns of a
             // failure can start a new one.

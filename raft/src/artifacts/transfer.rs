@@ -151,7 +151,7 @@ impl Transfer {
             if self.verify().await? {
                 return Ok(true);
             }
-            tracing::error!(node = %holder.0, digest = %self.wanted.digest, "a peer sent an artefact whose bytes are not those of its digest");
+            tracing::error!(node = %holder.0, digest = %self.wanted.digest, "a peer sent an artifact that does not match its digest");
             check::request_repair(holder.1.clone(), &self.wanted);
             self.note(holder.0, "its bytes have another SHA-256".to_owned());
             self.liars.insert(holder.0);

@@ -164,7 +164,7 @@ fn put_damaged_files_aside(artifacts: &ArtifactStore, digests: &[ArtifactDigest]
         match artifacts.check(*digest) {
             Ok(()) => {}
             Err(error @ ArtifactError::Damaged { .. }) => {
-                tracing::error!(%error, "a backup found a damaged file")
+                tracing::error!(%error, "a backup found a corrupt file")
             }
             Err(error) => return Err(io::Error::other(error)),
         }
@@ -199,7 +199,7 @@ fn state_and_history(
             }
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 let gap = HistoryGap::open(class, segment.first_index.get()..segment.last_index.get() + 1);
-                missing.push(format!("{gap}: {} is damaged, so back up another node", path.display()));
+                missing.push(format!("{gap}: {} is corrupt, so back up another node", path.display()));
                 gaps.insert(gap);
             }
             Err(error) => return Err(error),

@@ -17,7 +17,7 @@ const PAGE_EVENTS: usize = 1_000;
 pub(super) fn free_space_for_log(dir: &Path, artifacts: &ArtifactStore, snapshots: &SnapshotDir) {
     let make_room = || {
         if artifacts.is_too_full_to_start()? {
-            tracing::warn!(dir = %dir.display(), "the disk is full; what no version refers to is removed");
+            tracing::warn!(dir = %dir.display(), "the disk is full; removing artifacts that no version refers to");
             follow_history(dir, artifacts, snapshots)?;
             artifacts.free_space_to_start()?;
         }
@@ -29,7 +29,7 @@ pub(super) fn free_space_for_log(dir: &Path, artifacts: &ArtifactStore, snapshot
             dir = %dir.display(),
             "the disk is full, and every model on it is needed; free some space, or give the node a larger disk"
         ),
-        Err(error) => tracing::error!(dir = %dir.display(), %error, "no room could be made on a full disk"),
+        Err(error) => tracing::error!(dir = %dir.display(), %error, "cannot free any space on the full disk"),
     }
 }
 

@@ -69,8 +69,8 @@ async fn clean(now: WallTime, history: &SharedHistory, artifacts: &ArtifactStore
     }
     match artifacts.collect_garbage().await {
         Ok(0) => {}
-        Ok(removed) => tracing::info!(removed, "removed artefacts that no version refers to"),
-        Err(error) => tracing::warn!(%error, "unused artefacts could not be removed"),
+        Ok(removed) => tracing::info!(removed, "removed artifacts that no version refers to"),
+        Err(error) => tracing::warn!(%error, "unused artifacts could not be removed"),
     }
 }
 

@@ -58,7 +58,7 @@ pub(super) async fn sort(listener: TcpListener, http2: Http2, door: PeerAcceptor
             }
         };
         let Ok(seat) = Arc::clone(&silent).try_acquire_owned() else {
-            tracing::warn!(limit = SILENT_MAX, "too many silent connections on the peer port; one is closed");
+            tracing::warn!(limit = SILENT_MAX, "too many idle connections on the peer port; one is closed");
             continue;
         };
         let http2 = http2.clone();
@@ -66,7 +66,7 @@ pub(super) async fn sort(listener: TcpListener, http2: Http2, door: PeerAcceptor
         tokio::spawn(async move {
             let _seat = seat;
             if tokio::time::timeout(SILENCE_MAX, door.take(stream, &http2)).await.is_err() {
-                tracing::debug!("a connection on the peer port is closed: it says nothing");
+                tracing::debug!("a connection on the peer port is closed: it sent no data");
             }
         });
     }

@@ -42,7 +42,8 @@ impl PeerServer {
         listener.set_nonblocking(true)?;
         let listener = tokio::net::TcpListener::from_std(listener)?;
         let (accepted, incoming) = mpsc::channel(CONNECTIONS_WAITING_MAX);
-        let door = watchdog.spawn("the door of the peer port", sort(listener, accepted, door)).abort_handle();
+        let door =
+            watchdog.spawn("the acceptor of the peer port", sort(listener, accepted, door)).abort_handle();
         let incoming = ReceiverStream::new(incoming);
         let (stop, stopped) = oneshot::channel::<()>();
         let server = Server::builder()

@@ -62,7 +62,7 @@ pub(super) async fn restore(
     if unfinished.exists() {
         clear(dir).map_err(unusable)?;
     } else if dir.join(IDENTITY_FILE).exists() && IdentityStore::open(dir)?.current().cluster_id.is_some() {
-        tracing::info!("this node is a member already; --restore is passed over");
+        tracing::info!("this node is a member already; --restore is ignored");
         return Ok(());
     } else if dir.join(MADE_ANEW[0]).exists() {
         return Err(refused(format!("{} is not empty", dir.display())));
@@ -131,7 +131,7 @@ fn unpack(backup: &Path, folder: &Path, artifacts: &ArtifactStore, runtime: &Han
     let mut is_complete = false;
     for entry in archive.entries()? {
         let mut entry = entry.map_err(|error| {
-            io::Error::other(format!("it is cut off, or no backup: take another backup ({error})"))
+            io::Error::other(format!("it is truncated, or not a backup: take another backup ({error})"))
         })?;
         let name = entry.path()?.to_string_lossy().into_owned();
         // All names in a backup have this form. Another path could lead out of the folder.
@@ -144,7 +144,7 @@ fn unpack(backup: &Path, folder: &Path, artifacts: &ArtifactStore, runtime: &Han
                 let kept = keep(&mut entry, digest, artifacts, runtime);
                 kept.map_err(|error| {
                     io::Error::other(format!(
-                        "model file {digest} is not whole: take another backup ({error})"
+                        "model file {digest} is incomplete or corrupt: take another backup ({error})"
                     ))
                 })?;
             }
@@ -152,7 +152,7 @@ fn unpack(backup: &Path, folder: &Path, artifacts: &ArtifactStore, runtime: &Han
         }
         is_complete |= name == END_NAME;
     }
-    if is_complete { Ok(()) } else { Err(io::Error::other("it is cut off: take another backup")) }
+    if is_complete { Ok(()) } else { Err(io::Error::other("it is truncated: take another backup")) }
 }
 
 fn keep(
@@ -204,7 +204,7 @@ fn found_anew(
     history.cut_after(last)?;
     let gaps = read_gaps(&unfinished)?;
     if !gaps.is_empty() {
-        tracing::warn!("the backup lacks {gaps}; they are lost");
+        tracing::warn!("the backup is missing {gaps}; they are lost");
         history.add_gaps(&gaps.iter().map(|gap| HistoryGap { is_lost: true, ..gap.clone() }).collect())?;
     }
     let last = beyond_the_lost_entries(last, state.cluster.wall_time, now());

@@ -187,7 +187,7 @@ pub(super) async fn start(
         announce(&config, &identity_store, &consensus, seat.entry, &watchdog),
         watchdog.watch(async move { stale_disk.unrecoverable().await.map(Fatal::transient) }),
         watchdog.spawn(
-            "what tells the others how this node is",
+            "the task that reports this node's condition",
             report_condition(gossip.clone(), applied.clone(), condition.clone()),
         ),
         watchdog.spawn("the transfer of the history", filler.run(condition.clone())),

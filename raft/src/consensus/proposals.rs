@@ -204,11 +204,11 @@ fn attempt_from_wire(response: peer::ProposeResponse) -> TryResult {
     match response.result {
         Some(WireResult::Outcome(bytes)) => match codec::decode_outcome(&bytes) {
             Ok(outcome) => TryResult::Answered(outcome),
-            Err(error) => TryResult::Unknown(format!("the leader's answer cannot be read: {error}")),
+            Err(error) => TryResult::Unknown(format!("the leader's response cannot be read: {error}")),
         },
         Some(WireResult::NotLeader(0)) => TryResult::NotLeader(None),
         Some(WireResult::NotLeader(leader)) => TryResult::NotLeader(Some(NodeId::new(leader))),
-        None => TryResult::Unknown("the leader's answer is empty".to_owned()),
+        None => TryResult::Unknown("the leader's response is empty".to_owned()),
     }
 }
 

@@ -53,7 +53,7 @@ impl RaftService {
     /// Begins to answer requests. Must be called only once.
     pub(crate) fn begin(&self, served: ServiceDeps) {
         if self.served.set(served).is_err() {
-            tracing::error!("a Raft core was started twice; the first stands");
+            tracing::error!("a Raft core was started twice; the first is kept");
         }
     }
 

@@ -54,7 +54,7 @@ pub(crate) fn follow(
     let mut metrics = raft.metrics();
     let read = move |metrics: &RaftMetrics<TypeConfig>| status_of(metrics, &contact, &applied, lease);
     let (publish, status) = watch::channel(read(&metrics.borrow_watched()));
-    watchdog.spawn("what follows the state of Raft", async move {
+    watchdog.spawn("the task that tracks Raft's status", async move {
         // A quorum is lost when responses stop, which changes no metric. So the metrics are also read at
         // intervals.
         let mut clock = tokio::time::interval(lease / 4);

@@ -226,7 +226,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if installed.meta != *meta {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("snapshot says {} inside and {meta} outside", installed.meta),
+                format!("the snapshot file contains {}, but was announced as {meta}", installed.meta),
             ));
         }
         self.state = installed.state;

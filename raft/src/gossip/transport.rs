@@ -182,7 +182,7 @@ impl Socket for PeerSocket {
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
         loop {
             let Some((from, payload)) = self.inbox.recv().await else {
-                anyhow::bail!("nothing can come in any more");
+                anyhow::bail!("the channel for incoming gossip is closed");
             };
             match decode(&mut self.admission, from, &payload) {
                 Some(message) => return Ok((from, message)),

@@ -42,7 +42,7 @@ pub(crate) enum FetchError {
     /// The segment was merged or has expired since it was listed.
     #[error("the node no longer has the segment {0}")]
     Gone(String),
-    #[error("the node's copy of the segment {0} is damaged")]
+    #[error("the node's copy of the segment {0} is corrupt")]
     Damaged(String),
     #[error(transparent)]
     DiskFull(#[from] DiskFull),
@@ -154,7 +154,7 @@ async fn download(peers: &Peers, peer: NodeId, segment: &SegmentInfo, into: &Pat
 }
 
 async fn in_time<T>(answer: impl Future<Output = T>) -> Result<T, FetchError> {
-    let stalled = |_| FetchError::Call(format!("nothing came for {CHUNK_TIMEOUT:?}"));
+    let stalled = |_| FetchError::Call(format!("no data arrived for {CHUNK_TIMEOUT:?}"));
     tokio::time::timeout(CHUNK_TIMEOUT, answer).await.map_err(stalled)
 }
 

@@ -43,7 +43,7 @@ pub enum SnapshotError {
     Io { path: PathBuf, source: io::Error },
     /// The file is not as it was written.
     #[error(
-        "snapshot {path} is damaged: {reason}; remove it, and the node recovers from its log or its peers"
+        "snapshot {path} is corrupt: {reason}; remove it, and the node recovers from its log or its peers"
     )]
     Damaged { path: PathBuf, reason: String },
     /// The file is intact, but its content cannot be decoded.
@@ -159,14 +159,14 @@ pub fn read_snapshot(path: &Path) -> Result<SnapshotContents, SnapshotError> {
     let content = |source| SnapshotError::Content { path: path.to_owned(), source };
     let bytes = match read_chunks(path) {
         Ok(bytes) => bytes,
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Err(damaged("it is cut off")),
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Err(damaged("it is truncated")),
         Err(error) if error.kind() == io::ErrorKind::InvalidData => return Err(damaged(&error.to_string())),
         Err(source) => return Err(SnapshotError::Io { path: path.to_owned(), source }),
     };
     let (preface_bytes, rest) = bytes.split_first_chunk().ok_or_else(|| damaged("it is empty"))?;
     let preface_bytes = usize::try_from(u64::from_be_bytes(*preface_bytes)).unwrap_or(usize::MAX);
     let (preface, state) =
-        rest.split_at_checked(preface_bytes).ok_or_else(|| damaged("its preface is cut off"))?;
+        rest.split_at_checked(preface_bytes).ok_or_else(|| damaged("its preface is truncated"))?;
     let preface: PrefaceV1 = codec::thaw("snapshot preface", preface).map_err(content)?;
     Ok(SnapshotContents {
         meta_bytes: preface.meta,

@@ -32,7 +32,7 @@ pub enum ReceiveError {
     #[error(transparent)]
     Malformed(#[from] WireError),
     /// The bytes are not those that were announced.
-    #[error("the snapshot arrived damaged: {0}; it is sent again")]
+    #[error("the snapshot arrived corrupt: {0}; it is sent again")]
     Damaged(String),
     /// The disk of this node failed.
     #[error("snapshot file {path}: {source}")]
@@ -122,7 +122,7 @@ async fn next_part(
     messages: &mut (impl Stream<Item = Result<peer::InstallSnapshotRequest, Status>> + Unpin),
 ) -> Result<Option<Part>, ReceiveError> {
     match tokio::time::timeout(CHUNK_TIMEOUT, messages.next()).await {
-        Err(_) => Err(ReceiveError::Sender(format!("nothing came for {CHUNK_TIMEOUT:?}"))),
+        Err(_) => Err(ReceiveError::Sender(format!("no data arrived for {CHUNK_TIMEOUT:?}"))),
         Ok(None) => Ok(None),
         Ok(Some(Err(status))) => Err(ReceiveError::Sender(status.to_string())),
         Ok(Some(Ok(message))) => {

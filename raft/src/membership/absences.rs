@@ -39,7 +39,7 @@ impl Absences {
     pub(super) fn open(data_dir: &Path, now: Instant) -> Self {
         let file = data_dir.join(FILE);
         let written = read(&file).unwrap_or_else(|error| {
-            tracing::warn!(file = %file.display(), %error, "cannot be read; silent members are counted from zero");
+            tracing::warn!(file = %file.display(), %error, "cannot read the absences of members, so they are counted from zero");
             Seconds::new()
         });
         let away = written.iter().map(|(node, seconds)| (*node, Duration::from_secs(*seconds))).collect();

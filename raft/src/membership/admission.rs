@@ -36,7 +36,7 @@ impl LogAdmission {
             .await
             .map_err(|error| Status::unavailable(error.to_string()))?;
         if !is_founded(&applied.state) {
-            return Err(Status::unavailable("the cluster is just being founded; ask again"));
+            return Err(Status::unavailable("the cluster is just being founded; try again"));
         }
         let command = judge(&applied.state, &request).map_err(|reason| {
             let mut refusal = Status::failed_precondition(reason);

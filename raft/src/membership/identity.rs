@@ -102,12 +102,15 @@ pub enum IdentityError {
     Unreadable { path: PathBuf, reason: String },
     /// The node is a member, but its log is gone.
     #[error(
-        "{path} says that this node is node {node_id} of cluster {cluster_id}, but the log beside it is not: the disk was lost or mixed up. A node must never vote without its log: on a living node run `starling node remove {node_id}`, then start this one with an empty data directory and --join"
+        "{path} says that this node is node {node_id} of cluster {cluster_id}, but the log next to it is \
+         not: the disk was lost or mixed up. A node must never vote without its log: on a living node run \
+         `starling node remove {node_id}`, then start this one with an empty data directory and --join"
     )]
     LogLost { path: PathBuf, cluster_id: ClusterId, node_id: NodeId },
     /// The log exists, but the identity that wrote it is gone.
     #[error(
-        "the log beside {path} belongs to cluster {cluster_id}, but the file that says which node it is is gone; restore the file, or remove the node from its cluster and start with an empty data directory"
+        "the log next to {path} belongs to cluster {cluster_id}, but the node's identity file is missing; \
+         restore the file, or remove the node from its cluster and start with an empty data directory"
     )]
     IdentityLost {
         /// Path at which the identity file should be.

@@ -92,7 +92,7 @@ impl MembershipService {
     ) {
         let inside = Inside { cluster_id, node_id, admission, gossip };
         if self.inner.inside.set(inside).is_err() {
-            tracing::error!(%cluster_id, "a node entered a cluster twice; the first stands");
+            tracing::error!(%cluster_id, "a node entered a cluster twice; the first is kept");
         }
     }
 
@@ -113,7 +113,7 @@ impl MembershipService {
     #[allow(clippy::result_large_err)]
     fn inside(&self) -> Result<&Inside, Status> {
         self.inner.inside.get().ok_or_else(|| {
-            Status::unavailable("this node is starting and does not take part in a cluster yet; ask again")
+            Status::unavailable("this node is starting and does not take part in a cluster yet; try again")
         })
     }
 }

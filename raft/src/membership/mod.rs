@@ -188,11 +188,11 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
         match timeout(CHANGE_DEADLINE, self.carry_out(&change, &metrics, &applied)).await {
             Ok(Ok(())) => true,
             Ok(Err(reason)) => {
-                tracing::warn!(?change, reason, "a change of membership failed; looks again");
+                tracing::warn!(?change, reason, "a change of membership failed; trying again");
                 false
             }
             Err(_) => {
-                tracing::warn!(?change, "a change of membership was not confirmed in time; looks again");
+                tracing::warn!(?change, "a change of membership was not confirmed in time; trying again");
                 false
             }
         }
@@ -202,9 +202,13 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
     async fn allow_log_revert(&self, view: &MembershipView) {
         for node in view.stale_nodes.iter().filter(|node| view.settled && !view.votes(**node)) {
             match self.raft.trigger().allow_next_revert(&node.get(), true).await {
-                Ok(Ok(())) => tracing::info!(%node, "has no vote now, and gets the entries that it has lost"),
+                Ok(Ok(())) => {
+                    tracing::info!(%node, "a node with a stale disk has lost its vote, and now receives its missing entries")
+                }
                 Ok(Err(gone)) => tracing::debug!(%node, %gone, "nothing is replicated to it any more"),
-                Err(error) => return tracing::warn!(%node, %error, "could not be let begin anew"),
+                Err(error) => {
+                    return tracing::warn!(%node, %error, "cannot restart replication to a node with a stale disk");
+                }
             }
             self.acknowledged.reset(*node);
         }

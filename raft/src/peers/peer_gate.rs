@@ -100,7 +100,7 @@ impl PeerIdentity {
         if from == self.node_id.to_string() {
             return Err(Status::failed_precondition(format!(
                 "two nodes have the id {from}: this one and the caller; stop the one whose data directory \
-                 is the copy, empty that directory and let it join anew",
+                 is the copy, empty that directory and let it join again",
             )));
         }
         if to != self.node_id.to_string() {

@@ -36,7 +36,7 @@ pub enum InvalidSecret {
     #[error("it does not hold what `starling secret new` makes: a line that begins with flock-")]
     Other,
     /// The text looks like a secret but is incomplete or mistyped.
-    #[error("the secret is cut off or mistyped: copy the whole line")]
+    #[error("the secret is truncated or mistyped: copy the whole line")]
     Damaged,
     /// The file is empty.
     #[error("there is no secret in it: `starling secret new` makes one")]

@@ -17,7 +17,8 @@ const SERIES_MAX: usize = 20_000;
 const HOLDS_FOR: Duration = Duration::from_secs(15);
 const SIGNAL: (&str, &str) = (
     "starling_signal",
-    "What the signals of alerts say, over the last minute: ratios from 0 to 1, rates per second, times in seconds; from the leader",
+    "Values of alert signals over the last minute: ratios from 0 to 1, rates per second, times in seconds; \
+     from the leader",
 );
 const ALERT: (&str, &str) = ("starling_alert", "1 for each alert that is pending or firing; from the leader");
 

@@ -258,7 +258,7 @@ impl Push {
         let model: Result<ModelName, _> = self.model.parse();
         model.map_err(|error| wrong("do.push.model", error.to_string()))?;
         match (&self.from, when.source()) {
-            (Some(_), Some(_)) => Err(wrong("do.push.from", "is said by `when` already; leave it out")),
+            (Some(_), Some(_)) => Err(wrong("do.push.from", "is already set by `when`; leave it out")),
             (Some(from), None) => check_source("do.push.from", from),
             (None, Some(_)) => Ok(()),
             (None, None) => Err(wrong("do.push.from", "is missing; write `from: mlflow:churn@champion`")),

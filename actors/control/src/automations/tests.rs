@@ -495,7 +495,7 @@ fn mistakes_are_named_with_their_path() {
             "spec.when.source: has credentials in it",
         ),
         (mlflow.clone(), json!({}), "spec.do: must name one of push, github and webhook"),
-        (mlflow.clone(), from("mlflow:a@b"), "spec.do.push.from: is said by `when` already"),
+        (mlflow.clone(), from("mlflow:a@b"), "spec.do.push.from: is already set by `when`"),
         (webhook.clone(), push, "spec.do.push.from: is missing; write"),
         (webhook.clone(), github("churn", "train.yml"), "spec.do.github.repository: is 'churn' and must be"),
         (

@@ -88,7 +88,9 @@ impl Factors {
         self.groups.iter().find_map(|(group, members)| {
             let unknown = members.iter().find(|member| !is_known(member.as_str()))?;
             let known = inputs.join(", ");
-            Some(format!("the group '{group}' names '{unknown}', which is no input; these are: {known}"))
+            Some(format!(
+                "the group '{group}' names '{unknown}', which is not an input; the inputs are: {known}"
+            ))
         })
     }
 }
@@ -200,7 +202,7 @@ mod tests {
             serde_json::from_value::<Factors>(spec).unwrap().unknown_member(&["zip", "x"])
         };
         assert_eq!(unknown(json!(["zip", "x[3]"])), None);
-        let refusal = "the group 'address' names 'zipp', which is no input; these are: zip, x";
+        let refusal = "the group 'address' names 'zipp', which is not an input; the inputs are: zip, x";
         assert_eq!(unknown(json!(["zip", "zipp"])).as_deref(), Some(refusal));
     }
 }

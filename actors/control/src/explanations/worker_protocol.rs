@@ -68,11 +68,11 @@ pub async fn explain(
     let hear = |line: &str| said = serde_json::from_str(line).ok();
     let secret_file = task.remote.as_ref().and_then(|remote| remote.secret_file.as_deref());
     let ended = worker_process::run(COMMAND, None, &task, secret_file, SILENT_MAX, hear).await;
-    ended.map_err(|lost| format!("the process that explains answers has failed: {lost}"))?;
+    ended.map_err(|lost| format!("the process that explains predictions has failed: {lost}"))?;
     match said {
         Some(ExplainReply::Explained) => {}
         Some(ExplainReply::Failed(reason)) => return Err(reason),
-        None => return Err("the process that explains answers ended without a reply".to_owned()),
+        None => return Err("the process that explains predictions ended without a reply".to_owned()),
     }
     let factors = tokio::fs::read(task.folder.join(FACTORS)).await.map_err(|error| error.to_string())?;
     AnswerFactors::decode(&*factors).map_err(|error| error.to_string())

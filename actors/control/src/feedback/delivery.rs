@@ -27,7 +27,7 @@ pub(super) async fn run(intake: Arc<Intake>) {
                 let deliveries = homes.into_iter().map(|home| deliver(&intake, home));
                 futures::future::join_all(deliveries).await;
             }
-            Err(error) => return tracing::debug!(%error, "nothing more is delivered"),
+            Err(error) => return tracing::debug!(%error, "feedback delivery has stopped"),
         }
         if last_sizes.is_none_or(|at| at.elapsed() >= SIZES_INTERVAL) {
             last_sizes = Some(Instant::now());
@@ -43,12 +43,12 @@ async fn deliver(intake: &Intake, home: NodeId) {
         let parcel = match intake.store.first(home, ITEMS_PER_BATCH).await {
             Ok(Some(parcel)) => parcel,
             Ok(None) => return,
-            Err(error) => return tracing::debug!(%error, "nothing more is delivered"),
+            Err(error) => return tracing::debug!(%error, "feedback delivery has stopped"),
         };
         let until = parcel.until;
         let count = parcel.items.len() as u64;
         if let Err(error) = hand_over(intake, home, parcel).await {
-            return tracing::debug!(%home, %error, count, "feedback still waits for the node that decided");
+            return tracing::debug!(%home, %error, count, "feedback is still waiting for the node that made the prediction");
         }
         intake.metrics.delivered.inc_by(count);
         if intake.store.delivered(home, until).await.is_err() {

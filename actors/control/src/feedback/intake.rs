@@ -54,7 +54,7 @@ impl Intake {
     ) -> Result<Vec<Receipt>, FeedbackError> {
         if items.len() > ITEMS_MAX {
             return Err(FeedbackError::InvalidArgument(format!(
-                "{} pieces of feedback in one request; send at most {ITEMS_MAX}",
+                "{} feedback items in one request; send at most {ITEMS_MAX}",
                 items.len()
             )));
         }
@@ -169,7 +169,7 @@ impl Intake {
         match self.forwarder.carry(judge, items.clone(), wait_counted, timeout).await {
             Ok(answers) => Ok(answers),
             Err(reason) => {
-                tracing::debug!(%judge, reason, "feedback is kept until the node that judges it can be reached");
+                tracing::debug!(%judge, reason, "feedback is kept until the node that processes it can be reached");
                 self.note_silent(judge);
                 self.keep_for(home, items).await
             }
@@ -181,11 +181,11 @@ impl Intake {
         self.store.put(home, items).await?;
         self.metrics.count(Disposition::Stored, count as u64);
         let reason = match self.replicated.judge_of(home) {
-            DecisionOwner::Here => "this node will judge it once it has caught up with the log".to_owned(),
+            DecisionOwner::Here => "this node will process it once it has caught up with the log".to_owned(),
             DecisionOwner::At(judge) if judge != home => {
-                format!("node {judge}, which answers for node {home}, will judge it once it can")
+                format!("node {judge}, which has taken over from node {home}, will process it once it can")
             }
-            _ => format!("node {home}, which decided, will judge it once it can"),
+            _ => format!("node {home}, which decided, will process it once it can"),
         };
         Ok(vec![Receipt::because(Disposition::Stored, reason); count])
     }

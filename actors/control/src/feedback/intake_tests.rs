@@ -326,7 +326,7 @@ async fn a_decision_of_the_future_waits_for_the_log_and_is_unknown_once_it_has_c
     world.has_no_quorum.store(false, Ordering::SeqCst);
     let answers = tell(&home, &[item], false).await.unwrap();
     assert_eq!(verdicts(&answers), [Disposition::Unknown]);
-    assert_eq!(answers[0].reason, "its epoch 101 has not come yet");
+    assert_eq!(answers[0].reason, "its revision 101 has not come yet");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -354,7 +354,7 @@ async fn too_many_items_in_one_request_are_refused_whole() {
     let home = world.start(HOME, folder.path());
     let items = vec![feedback(1); 10_001];
     let refused = tell(&home, &items, false).await.unwrap_err();
-    assert_eq!(refused.to_string(), "10001 pieces of feedback in one request; send at most 10000");
+    assert_eq!(refused.to_string(), "10001 feedback items in one request; send at most 10000");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -372,7 +372,10 @@ async fn another_node_answers_for_a_removed_home_and_every_reward_counts_once() 
     assert_eq!(verdicts(&tell(&other, &items[..40], false).await.unwrap()), vec![Disposition::Stored; 40]);
     world.successors.lock().insert(HOME, successor);
     let answers = tell(&other, &items[..1], false).await.unwrap();
-    assert_eq!(answers[0].reason, "node 1003, which answers for node 1000, will judge it once it can");
+    assert_eq!(
+        answers[0].reason,
+        "node 1003, which has taken over from node 1000, will process it once it can"
+    );
     let successor = world.start(successor, folder.path());
     world.wait_for_count(40).await;
     let again = tell(&successor, &items, true).await.unwrap();

@@ -122,7 +122,7 @@ impl RewardRule {
                 return self.within_bounds(reward).map_err(|error| NoReward::OutOfRange(worth(error)));
             }
             RewardInput::Number(number) if !number.is_finite() => {
-                return Err(NoReward::Invalid(format!("{number} is no finite number")));
+                return Err(NoReward::Invalid(format!("{number} is not a finite number")));
             }
             RewardInput::Number(number) => Fixed::from_f64(*number)
                 .map_err(|_| NoReward::OutOfRange("the value is too large for a reward".to_owned()))?,
@@ -152,7 +152,7 @@ impl RewardRule {
         }
         let known: Vec<&str> = self.labels.keys().take(10).map(String::as_str).collect();
         Err(NoReward::OutOfRange(if known.is_empty() {
-            "the label counts for nothing: this rollout names no labels; send a value".to_owned()
+            "the label has no reward value: this rollout names no labels; send a value".to_owned()
         } else {
             format!("the label is none of those that this rollout names: {}", known.join(", "))
         }))
@@ -190,8 +190,8 @@ mod tests {
     fn what_is_no_reward_is_refused_with_the_reason() {
         let bounded = rule(0.0, 10.0, false);
         let refused = |said| bounded.reward(&said).unwrap_err().to_string();
-        assert_eq!(refused(RewardInput::Number(f64::NAN)), "NaN is no finite number");
-        assert_eq!(refused(RewardInput::Number(f64::NEG_INFINITY)), "-inf is no finite number");
+        assert_eq!(refused(RewardInput::Number(f64::NAN)), "NaN is not a finite number");
+        assert_eq!(refused(RewardInput::Number(f64::NEG_INFINITY)), "-inf is not a finite number");
         assert_eq!(
             refused(RewardInput::Number(10.5)),
             "the value is not within 0 to 10, which this rollout takes"

@@ -29,7 +29,8 @@ impl FeedbackMetrics {
             results: registry.counters(
                 "starling_feedback_total",
                 &["result"],
-                "Feedback by what became of it; of all but `stored` and `invalid`, at the node that judges",
+                "Feedback items by outcome; all but `stored` and `invalid` are counted on the node that \
+                 processes them",
             )?,
             refused: registry.counter(
                 "starling_feedback_refused_total",
@@ -37,29 +38,31 @@ impl FeedbackMetrics {
             )?,
             delivered: registry.counter(
                 "starling_feedback_delivered_total",
-                "Stored feedback that was brought to the node that decided",
+                "Stored feedback items that were delivered to the node that made the prediction",
             )?,
             deltas: registry.counter(
                 "starling_feedback_deltas_total",
-                "Sums of rewards of this node that the log has taken",
+                "Batches of this node's rewards that were committed to the Raft log",
             )?,
             deltas_refused: registry.counter(
                 "starling_feedback_deltas_refused_total",
-                "Sums of rewards of this node that the log will never take",
+                "Batches of this node's rewards that the Raft log has rejected permanently",
             )?,
-            store_bytes: registry
-                .gauge("starling_feedback_store_bytes", "Feedback about this node's decisions on its disk")?,
+            store_bytes: registry.gauge(
+                "starling_feedback_store_bytes",
+                "Size of the feedback on disk about this node's predictions",
+            )?,
             outbox_bytes: registry.gauge(
                 "starling_feedback_outbox_bytes",
                 "Feedback that waits on this node's disk for nodes that cannot be reached",
             )?,
             keep_seconds: histogram(
                 "starling_feedback_keep_seconds",
-                "Time until feedback about this node's decisions was on its disk",
+                "Time until feedback about this node's predictions was written to disk",
             )?,
             commit_seconds: histogram(
                 "starling_feedback_commit_seconds",
-                "Time that the log took for one node's sums of rewards",
+                "Time to commit one batch of this node's rewards to the Raft log",
             )?,
         };
         for verdict in Disposition::ALL {

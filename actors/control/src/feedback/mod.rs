@@ -260,7 +260,7 @@ impl FeedbackHandle {
         let closed = self.intake.store.close().await;
         self.sender.finish(LAST_SENDING_MAX).await;
         if let Err(error) = closed.and(self.intake.store.end().await) {
-            tracing::warn!(%error, "feedback did not end as it should; nothing that was answered is lost");
+            tracing::warn!(%error, "the feedback store did not shut down cleanly; no acknowledged feedback is lost");
         }
     }
 }

@@ -19,8 +19,8 @@ const SEGMENT_BYTES_MAX: u64 = 4 << 20;
 /// The outbox has no capacity for more feedback.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{bytes} bytes of feedback wait for nodes that cannot be reached, and {bytes_max} may \
-     (config key `feedback_outbox_bytes_max`); send it again once they are back"
+    "{bytes} bytes of feedback wait for nodes that cannot be reached, and the limit is {bytes_max} (config \
+     key `feedback_outbox_bytes_max`); send it again once they are back"
 )]
 pub struct OutboxFull {
     /// Size of the waiting feedback.

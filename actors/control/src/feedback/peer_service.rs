@@ -57,10 +57,7 @@ impl PeerFeedback for PeerFeedbackService {
         let intake = self.intake().map_err(|error| status(&error))?;
         let RecordHereRequest { items, wait_counted, timeout_us } = request.into_inner();
         if items.len() > ITEMS_MAX {
-            return Err(Status::invalid_argument(format!(
-                "{} pieces of feedback in one request",
-                items.len()
-            )));
+            return Err(Status::invalid_argument(format!("{} feedback items in one request", items.len())));
         }
         let timeout = if timeout_us == 0 { TIMEOUT_DEFAULT } else { Duration::from_micros(timeout_us) };
         let items: Result<Vec<Feedback>, Receipt> = items.into_iter().map(from_wire).collect();
@@ -142,7 +139,7 @@ impl FeedbackForwarder for PeerForwarder {
         if answers.len() == count {
             Ok(answers)
         } else {
-            Err(format!("{} answers to {count} pieces of feedback", answers.len()))
+            Err(format!("received {} results for {count} feedback items", answers.len()))
         }
     }
 }

@@ -245,8 +245,8 @@ impl Chunk {
             io::Error::new(
                 io::ErrorKind::InvalidData,
                 format!(
-                    "{file} is damaged; restore it from a backup, or remove the folder `feedback`: \
-                     rewards of decisions made until now are then too late"
+                    "{file} is corrupt; restore it from a backup, or remove the folder `feedback`: rewards \
+                     of decisions made until now are then too late"
                 ),
             )
         };
@@ -365,6 +365,6 @@ mod tests {
         bits.save(&mut disk).unwrap();
         disk.replace("rewarded/0000000001-0000000000000", b"????????").unwrap();
         let error = open(&disk).state(&disk, &key(1, 5)).unwrap_err();
-        assert!(error.to_string().contains("rewarded/0000000001-0000000000000 is damaged"), "{error}");
+        assert!(error.to_string().contains("rewarded/0000000001-0000000000000 is corrupt"), "{error}");
     }
 }

@@ -439,7 +439,7 @@ impl<D: FileStore> RewardJournal<D> {
                 ),
                 None => {
                     self.park(feedback, Disposition::Late, moment.unix_micros);
-                    let reason = "what its reward was credited to is not kept any more";
+                    let reason = "the record of the arm that got this reward has expired";
                     return without_delta(Receipt::because(Disposition::Late, reason));
                 }
             },
@@ -474,7 +474,7 @@ impl<D: FileStore> RewardJournal<D> {
     ) -> Result<(Age, Option<LogTime>, RewardState), SegmentError> {
         let epoch = feedback.decision.epoch;
         if epoch.get() > moment.applied.get() {
-            let reason = format!("its epoch {epoch} has not come yet");
+            let reason = format!("its revision {epoch} has not come yet");
             return Ok((Age::Never(reason), None, RewardState::default()));
         }
         let is_looked_at = is_looked_at(feedback, moment.ledger);

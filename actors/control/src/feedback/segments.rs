@@ -24,7 +24,7 @@ pub enum SegmentError {
     Io(#[from] io::Error),
     /// A record that was written completely is corrupt.
     #[error(
-        "feedback store: segment {name} is damaged at byte {byte}; restore it from a backup, or remove the \
+        "feedback store: segment {name} is corrupt at byte {byte}; restore it from a backup, or remove the \
          folder `feedback`: rewards of decisions made until now are then too late"
     )]
     Damaged {
@@ -68,7 +68,12 @@ impl Segments {
             let file = lane.file(last);
             let whole = whole_bytes(&disk.read(&file)?) as u64;
             if whole < bytes {
-                tracing::warn!(file, bytes, whole, "the end of a segment is torn and cut off");
+                tracing::warn!(
+                    file,
+                    bytes,
+                    whole,
+                    "truncating an incomplete record at the end of a feedback segment"
+                );
                 disk.truncate(&file, whole)?;
                 lane.segments.insert(last, whole);
             }
@@ -305,6 +310,6 @@ mod tests {
         *bytes.last_mut().unwrap() ^= 1;
         disk.replace("lane/0000000000000001", &bytes).unwrap();
         let damaged = lane.scan(&disk, Position::default(), u64::MAX, |_, _| true).unwrap_err();
-        assert!(damaged.to_string().contains("lane/0000000000000001 is damaged at byte 0"), "{damaged}");
+        assert!(damaged.to_string().contains("lane/0000000000000001 is corrupt at byte 0"), "{damaged}");
     }
 }

@@ -74,7 +74,7 @@ impl CreditSender {
     /// deltas from 1 again.
     async fn find_place(&self) {
         while let Err(reason) = self.replicated.catch_up(CATCH_UP_TIMEOUT).await {
-            tracing::debug!(reason, "this node does not know yet which rewards of its own the log has");
+            tracing::debug!(reason, "this node cannot determine yet which of its rewards the Raft log has");
             tokio::time::sleep(RETRY_DELAY).await;
         }
         let confirmed = self.replicated.confirmed();

@@ -78,7 +78,7 @@ impl ArmLookup for StateLedger {
         };
         let Some(arm) = learner.drawn_by(decision, bucket) else {
             return Err(NoCredit::Unknown(format!(
-                "no arm of rollout '{name}' had its bucket at epoch {}",
+                "no arm of rollout '{name}' had its bucket at revision {}",
                 decision.epoch
             )));
         };
@@ -242,11 +242,12 @@ fn no_learner(learners: &[Learner], decision: &Decision) -> NoCredit {
     });
     match forgotten {
         Some(learner) => NoCredit::Late(format!(
-            "rollout '{}' has had so many epochs since {epoch} that it does not know that one any more",
+            "rollout '{}' has had so many route revisions since {epoch} that it does not know that one any \
+             more",
             learner.name
         )),
         None => {
-            NoCredit::NotInExperiment(format!("no rollout owned the route of its model at epoch {epoch}"))
+            NoCredit::NotInExperiment(format!("no rollout owned the route of its model at revision {epoch}"))
         }
     }
 }

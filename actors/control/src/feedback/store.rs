@@ -247,7 +247,7 @@ impl RewardStore {
         match Arc::clone(&self.room).try_acquire_many_owned(items) {
             Ok(room) => Ok(room),
             Err(TryAcquireError::NoPermits | TryAcquireError::Closed) => Err(FeedbackError::Overloaded {
-                text: format!("{ITEMS_WAITING_MAX} pieces of feedback wait for the disk of this node"),
+                text: format!("{ITEMS_WAITING_MAX} feedback items wait for the disk of this node"),
                 retry_after: RETRY_AFTER,
             }),
         }
@@ -444,7 +444,7 @@ impl<D: FileStore> Writer<D> {
         }
         if self.home.has_lost_its_place() {
             return Ok(Err(FeedbackError::Unavailable(
-                "this node has no memory of its rewards and asks the cluster where it was; try again"
+                "this node has no reward journal and is recovering its position from the cluster; try again"
                     .to_owned(),
             )));
         }
@@ -453,7 +453,7 @@ impl<D: FileStore> Writer<D> {
         }
         if self.home.is_full() {
             return Ok(Err(FeedbackError::Overloaded {
-                text: "the log does not take what was counted (is there a quorum?)".to_owned(),
+                text: "rewards cannot be committed to the Raft log (is there a quorum?)".to_owned(),
                 retry_after: Duration::from_secs(1),
             }));
         }

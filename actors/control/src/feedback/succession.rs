@@ -49,7 +49,7 @@ pub(super) async fn run(
     }
     let mut following = match store.following().await {
         Ok(following) => following,
-        Err(error) => return tracing::debug!(%error, "nobody's decisions are followed"),
+        Err(error) => return tracing::debug!(%error, "cannot start tracking the rewards of other nodes"),
     };
     let mut last_heard: Option<Instant> = None;
     loop {
@@ -60,13 +60,13 @@ pub(super) async fn run(
             match take_over(&store, &*replicated, &mut following, &removed).await {
                 Ok(()) => {}
                 Err(CreditReadError::StoreEnded(error)) => {
-                    return tracing::debug!(%error, "nobody's decisions are followed any more");
+                    return tracing::debug!(%error, "stopped tracking the rewards of other nodes");
                 }
                 Err(CreditReadError::NotNow(reason)) => {
                     tracing::warn!(
                         reason,
                         removed = removed.len(),
-                        "what others have credited was not heard"
+                        "cannot read the rewards that other nodes have credited"
                     );
                     tokio::time::sleep(FOLLOW_INTERVAL).await;
                 }
@@ -90,7 +90,7 @@ async fn take_over(
     for Predecessor { node, newest } in removed {
         store.take_over(*node, *newest).await?;
         following.answered.insert(*node);
-        tracing::info!(%node, "this node answers for the decisions of a removed one");
+        tracing::info!(%node, "this node now handles feedback for the predictions of a removed node");
     }
     Ok(())
 }

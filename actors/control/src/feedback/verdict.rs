@@ -77,7 +77,7 @@ pub fn judge(
     {
         return FeedbackVerdict::Refuse(Receipt::because(
             Disposition::Invalid,
-            format!("{number} is no finite number"),
+            format!("{number} is not a finite number"),
         ));
     }
     match age {

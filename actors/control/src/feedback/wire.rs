@@ -31,7 +31,7 @@ pub(super) fn reward_from_wire(said: Option<SaidWire>, is_retraction: bool) -> R
         None if !is_retraction => invalid("there is no value, label or flag".to_owned()),
         None => Ok(RewardInput::Nothing),
         Some(SaidWire::Value(number)) if !number.is_finite() => {
-            invalid(format!("{number} is no finite number"))
+            invalid(format!("{number} is not a finite number"))
         }
         Some(SaidWire::Value(number)) => Ok(RewardInput::Number(number)),
         Some(SaidWire::Flag(flag)) => Ok(RewardInput::Flag(flag)),
@@ -130,7 +130,7 @@ mod tests {
             answer.reason
         };
         assert_eq!(reason(|item| item.said = None), "there is no value, label or flag");
-        assert_eq!(reason(|item| item.said = Some(SaidWire::Value(f64::NAN))), "NaN is no finite number");
+        assert_eq!(reason(|item| item.said = Some(SaidWire::Value(f64::NAN))), "NaN is not a finite number");
         assert!(reason(|item| item.decision = "AAAA".into()).contains("'AAAA' is not a decision id"));
         assert!(reason(|item| item.metric = "a b".into()).starts_with("metric name 'a b' must have"));
         assert_eq!(reason(|item| item.unit = "u".repeat(257)), "the unit has 257 bytes, and 256 are allowed");

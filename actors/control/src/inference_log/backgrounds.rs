@@ -131,13 +131,13 @@ impl InferenceLogInner {
         }
         let content = match tokio::fs::read(&place).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Err("no node that is heard has its background".to_owned());
+                return Err("no reachable node has its background data".to_owned());
             }
             content => content.map_err(|error| format!("its background cannot be read: {error}"))?,
         };
         if digest(&content) != sha256 {
             let _ = self.drop_background(sha256);
-            return Err("the file of its background is damaged, and is fetched anew".to_owned());
+            return Err("its background data file is corrupt and will be fetched again".to_owned());
         }
         Cases::decode(&*content).map_err(|error| format!("its background cannot be read: {error}"))
     }
@@ -150,7 +150,7 @@ impl InferenceLogInner {
             tokio::time::sleep(LOOK_AGAIN).await;
         }
         let mut named = self.backgrounds().unwrap_or_else(|error| {
-            tracing::warn!(%error, "backgrounds of factors cannot be listed");
+            tracing::warn!(%error, "cannot list the background data files");
             BTreeSet::new()
         });
         let mut applied = self.consensus.watch_applied();
@@ -162,7 +162,7 @@ impl InferenceLogInner {
                 .collect();
             for gone in named.difference(&now) {
                 if let Err(error) = self.drop_background(gone) {
-                    tracing::error!(%error, sha256 = gone, "a background that is to be gone cannot be deleted");
+                    tracing::error!(%error, sha256 = gone, "cannot delete an obsolete background data file");
                 }
             }
             named = now;

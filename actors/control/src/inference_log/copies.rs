@@ -61,7 +61,7 @@ impl InferenceLogInner {
     /// Brings the chosen tables of all copies up to date.
     pub(super) async fn copy_others(&self, choice: &TableChoice, notes: &mut Vec<String>) -> Copied {
         let (heard, silent) = self.others();
-        notes.extend(silent.values().map(|problem| format!("{problem}: what is new there is missing")));
+        notes.extend(silent.values().map(|problem| format!("{problem}: its newest rows are missing")));
         let copy = |node: NodeId| async move { (node, self.update_copy(node, choice).await) };
         // Non-voting nodes have no files to copy, but the call makes them pass on their journals. This node
         // may be the receiver, so it must hold no lock meanwhile.
@@ -81,7 +81,7 @@ impl InferenceLogInner {
                     copied.models.extend(listing.models);
                     offers.insert(node, stamps_from_wire(&listing.copies));
                 }
-                Err(error) => notes.push(format!("what is new on node {node} is missing: {error}")),
+                Err(error) => notes.push(format!("the newest rows of node {node} are missing: {error}")),
             }
         }
         if self.config.place.is_some() {

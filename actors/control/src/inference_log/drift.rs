@@ -205,7 +205,7 @@ async fn keep_looking(record: Arc<InferenceLogInner>, looks: Arc<DriftResults>) 
                 Ok(LogWorkReply::Looked(found)) => found,
                 Ok(_) => DriftResult::default(),
                 Err(error) => {
-                    tracing::warn!(model, %error, "whether it has drifted is not known");
+                    tracing::warn!(model, %error, "cannot check the model for drift");
                     DriftResult::default()
                 }
             };

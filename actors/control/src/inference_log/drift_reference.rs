@@ -278,7 +278,7 @@ impl Kind for DriftReference {
         let invalid = self.columns.iter().find_map(|(name, column)| Some((name, column.problem()?)));
         invalid.map_or(Ok(()), |(name, problem)| {
             let problem =
-                format!("{problem}; `starling drift {} --reference FILE` writes it anew", self.model);
+                format!("{problem}; `starling drift {} --reference FILE` writes it again", self.model);
             Err(FieldError::new(format!("spec.columns.{name}"), problem))
         })
     }

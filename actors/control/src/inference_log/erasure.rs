@@ -164,7 +164,8 @@ impl InferenceLog {
         }
         let problems: Vec<String> = problems.into_values().collect();
         Err(InferenceLogError::Failed(format!(
-            "{} rows are gone, but there may be more: {}; repeat the command once that is mended, or remove the node",
+            "{} rows are gone, but there may be more: {}; repeat the command once that is fixed, or remove \
+             the node",
             counts.get(&Store::Predictions).copied().unwrap_or_default(),
             problems.join("; ")
         )))
@@ -338,7 +339,7 @@ impl InferenceLogInner {
                 Err(mistake @ InferenceLogError::Mistake(_)) => return Err(mistake),
                 // `forget` meets the same journal file, and reports the error.
                 Err(error) => {
-                    tracing::warn!(%error, "a piece of the inference log's journal cannot be searched")
+                    tracing::warn!(%error, "cannot search a journal file of the inference log")
                 }
             }
         }

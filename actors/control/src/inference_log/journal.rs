@@ -111,7 +111,8 @@ impl Journal {
                 fs::rename(&left, whole)?;
             }
         }
-        let help = "Predictions, answers of shadows and rewards that this node has written down for the inference log";
+        let help = "Predictions, shadow predictions and rewards that this node has written to the inference log's \
+             journal";
         let recorded =
             registry.counter("starling_recorded_predictions_total", help).map_err(io::Error::other)?;
         let help = "Predictions that should be in the inference log and are not, by reason";
@@ -183,7 +184,7 @@ impl Journal {
         drop(waiting);
         self.dropped.with_label_values(&[reason]).inc_by(count as u64);
         if let Some(told) = told {
-            let _ = told.send(Err("too many wait for the disk; try again later".to_owned()));
+            let _ = told.send(Err("too many entries wait for the disk; try again later".to_owned()));
         }
     }
 
@@ -224,7 +225,7 @@ impl Journal {
         let count = read(&fs::read(piece)?.into()).flat_map(joined_rows::split).count() as u64;
         let aside = piece.with_extension(ASIDE);
         fs::rename(piece, &aside)?;
-        tracing::error!(path = %aside.display(), count, why = %reason, "predictions come into no table and are put aside");
+        tracing::error!(path = %aside.display(), count, why = %reason, "quarantining a journal file whose predictions cannot be written to any table");
         self.dropped.with_label_values(&["put_aside"]).inc_by(count);
         Ok(())
     }
@@ -472,7 +473,7 @@ impl Writer {
         let sealed = piece.file.sync_data().and_then(|()| fs::rename(&piece.path, &whole));
         if let Err(error) = sealed {
             // The next start finishes the file.
-            tracing::warn!(path = %piece.path.display(), %error, "a piece of the inference log waits for a restart");
+            tracing::warn!(path = %piece.path.display(), %error, "cannot finish a journal file of the inference log; the next start will finish it");
         }
     }
 }

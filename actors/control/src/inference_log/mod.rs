@@ -123,7 +123,7 @@ impl Capture {
     pub(crate) fn sampled(&self) -> Result<PartsPerMillion, String> {
         let part = Unit::Ratio.read(&self.sample)?;
         let parts = PartsPerMillion::new((part * 1e6).round() as u32);
-        parts.map_err(|_| format!("is '{}' and must be a part of all, from 0% to 100%", self.sample))
+        parts.map_err(|_| format!("is '{}' and must be a percentage from 0% to 100%", self.sample))
     }
 
     /// The rules for the nodes that answer requests.
@@ -151,7 +151,7 @@ impl Kind for Capture {
     fn check(&self) -> Result<(), FieldError> {
         let sampled = self.sampled().map_err(|problem| FieldError::new("spec.sample", problem))?;
         if self.audit.is_some() && sampled != PartsPerMillion::WHOLE {
-            let problem = "is less than 100%, and `audit: required` wants all of them";
+            let problem = "is less than 100%, and `audit: required` needs every prediction to be logged";
             return Err(FieldError::new("spec.sample", problem.to_owned()));
         }
         if let Some(twice) = self.drop.iter().find(|name| self.hash.contains(name)) {
@@ -186,13 +186,10 @@ mod tests {
         assert_eq!(read(json!({ "sample": "2.5%", "keep": "90d" })).summary(), "2.5% for 90d");
         for (spec, refusal) in [
             (json!({ "sample": "half" }), "spec.sample: is 'half' and must be written as 1%"),
-            (
-                json!({ "sample": "120%" }),
-                "spec.sample: is '120%' and must be a part of all, from 0% to 100%",
-            ),
+            (json!({ "sample": "120%" }), "spec.sample: is '120%' and must be a percentage from 0% to 100%"),
             (
                 json!({ "sample": "5%", "audit": "required" }),
-                "spec.sample: is less than 100%, and `audit: required` wants all of them",
+                "spec.sample: is less than 100%, and `audit: required` needs every prediction to be logged",
             ),
             (json!({ "drop": ["ssn"], "hash": ["ssn"] }), "spec.hash: has 'ssn', which `drop` leaves out"),
         ] {

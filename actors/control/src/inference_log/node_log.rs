@@ -334,7 +334,9 @@ impl InferenceLogInner {
         for node in state.members.iter().map(|member| member.node_id).filter(|id| *id != me) {
             match obstacle(&health, me, node) {
                 None => healthy.push(node),
-                Some(reason) => drop(unhealthy.insert(node, format!("node {node} is not heard ({reason})"))),
+                Some(reason) => {
+                    drop(unhealthy.insert(node, format!("node {node} is unavailable ({reason})")))
+                }
             }
         }
         (healthy, unhealthy)
@@ -490,7 +492,7 @@ pub(super) async fn call_worker(order: &LogWork) -> Result<LogWorkReply, Inferen
             Err(InferenceLogError::Failed(reason))
         }
         Some(LogWorkReply::Working) | None => {
-            Err(InferenceLogError::Failed("the process ended without a word".to_owned()))
+            Err(InferenceLogError::Failed("the worker process exited without a reply".to_owned()))
         }
         Some(said) => Ok(said),
     }

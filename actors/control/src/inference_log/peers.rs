@@ -250,9 +250,9 @@ pub(super) async fn find(
             found.is_recorded |= part.is_recorded;
             found.missing.extend(part.missing);
             let requests = serde_json::from_slice::<Vec<(String, MatchedRequest)>>(&part.requests);
-            found
-                .requests
-                .extend(requests.map_err(|_| Status::unimplemented("it does not tell rows apart"))?);
+            found.requests.extend(
+                requests.map_err(|_| Status::unimplemented("it cannot distinguish the rows of a request"))?,
+            );
         }
         Ok::<_, Status>(found)
     };

@@ -68,7 +68,7 @@ impl Controller for JobController {
         // Reconciling many jobs takes a while, and Raft must not wait.
         tokio::task::spawn_blocking(move || decide(&state, &workers, knows_all, now)).await.unwrap_or_else(
             |panic| {
-                tracing::error!(%panic, "jobs could not be looked after; trying again");
+                tracing::error!(%panic, "jobs could not be reconciled; trying again");
                 Vec::new()
             },
         )

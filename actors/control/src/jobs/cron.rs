@@ -17,14 +17,14 @@ const HOURS: usize = 24;
 /// Parses a schedule. The text of an error follows the name of the field.
 pub(super) fn parse(schedule: &str) -> Result<Cron, String> {
     Cron::from_str(schedule).map_err(|error| {
-        format!("is '{schedule}' and must be written as cron has it, such as `0 3 * * *`: {error}")
+        format!("is '{schedule}' and must be a cron expression, such as `0 3 * * *`: {error}")
     })
 }
 
 /// Checks a new schedule, which must also have at least one date.
 pub(super) fn check(schedule: &str) -> Result<(), String> {
     let next = parse(schedule)?.find_next_occurrence(&Timestamp::UNIX_EPOCH.to_zoned(TimeZone::UTC), true);
-    next.map(drop).map_err(|_| format!("is '{schedule}', and no day is like that"))
+    next.map(drop).map_err(|_| format!("is '{schedule}', which matches no date"))
 }
 
 /// Returns the run that is due now. `last` is the time of the run before it, or the time at which the
@@ -126,7 +126,7 @@ pub(super) fn check_placeholders(address: &str) -> Result<(), String> {
     match words.find(|word| !WORDS.iter().any(|(known, _)| known == word)) {
         Some(word) => {
             let known = WORDS.map(|(word, _)| word).join(", ");
-            Err(format!("has {word} in it, which is no time of a run; those are {known}"))
+            Err(format!("has {word} in it, which is not a placeholder; the placeholders are {known}"))
         }
         None => Ok(()),
     }
@@ -238,7 +238,7 @@ mod tests {
         let refused = check_placeholders("s3://lake/{date}/{dat}/").unwrap_err();
         assert_eq!(
             refused,
-            "has {dat} in it, which is no time of a run; those are {date}, {yesterday}, {year}, {month}, {day}, {hour}"
+            "has {dat} in it, which is not a placeholder; the placeholders are {date}, {yesterday}, {year}, {month}, {day}, {hour}"
         );
         for address in ["/in/{date}/{hour}", "/in/{a1b2-c3}.csv", "/in/{", "/in/}{"] {
             assert_eq!(check_placeholders(address), Ok(()), "{address}");
@@ -248,10 +248,8 @@ mod tests {
     #[test]
     fn what_cron_does_not_know_is_refused_with_an_example() {
         let refused = parse("every night").unwrap_err();
-        assert!(
-            refused.starts_with("is 'every night' and must be written as cron has it, such as `0 3 * * *`: ")
-        );
-        assert_eq!(check("0 0 30 2 *").unwrap_err(), "is '0 0 30 2 *', and no day is like that");
+        assert!(refused.starts_with("is 'every night' and must be a cron expression, such as `0 3 * * *`: "));
+        assert_eq!(check("0 0 30 2 *").unwrap_err(), "is '0 0 30 2 *', which matches no date");
         for schedule in ["@daily", "*/5 * * * MON-FRI", "0 0 29 2 *"] {
             assert_eq!(check(schedule), Ok(()));
         }

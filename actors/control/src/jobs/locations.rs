@@ -69,7 +69,7 @@ pub(crate) fn check_table(from: &[String]) -> Result<(), String> {
         return Err("must be a table: files, a folder or db://NAME/TABLE".to_owned());
     }
     if has(DATABASE) && from.len() > 1 {
-        return Err("must be one table of a database, with nothing beside it".to_owned());
+        return Err("must be one table of a database, and the only source".to_owned());
     }
     Ok(())
 }

@@ -392,7 +392,7 @@ impl Job {
             ("partitionBy", self.partition_by.is_some()),
         ];
         match of_files.iter().find(|(_, is_said)| *is_said) {
-            Some((field, _)) => Err(invalid(field, "says nothing of topics")),
+            Some((field, _)) => Err(invalid(field, "does not apply to topics")),
             None => Ok(()),
         }
     }
@@ -430,7 +430,7 @@ impl Kind for Job {
         }
         let is_of_database = from.iter().any(|address| address.starts_with(locations::DATABASE));
         if is_of_database && from.len() > 1 {
-            return Err(invalid("from", "must be one table, with nothing beside it".to_owned()));
+            return Err(invalid("from", "must be one table, and the only source".to_owned()));
         }
         if self.query.is_some() && !is_of_database {
             return Err(invalid(
@@ -485,7 +485,7 @@ impl Kind for Job {
         if let Some(schedule) = &self.schedule {
             cron::check(schedule).map_err(|problem| invalid("schedule", problem))?;
             if self.write.is_none() {
-                let problem = "has to be said of a job with a schedule: append, replace or fail";
+                let problem = "is required for a job with a schedule: append, replace or fail";
                 return Err(invalid("write", problem.to_owned()));
             }
         }

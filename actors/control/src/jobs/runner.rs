@@ -232,7 +232,7 @@ impl JobHost for JobRunner {
             };
             let job = &assignment.job.key.name;
             let work = assignment.id().detail;
-            tracing::warn!(%job, model, work, why = reason, "a process died over a job's work");
+            tracing::warn!(%job, model, work, why = reason, "a job's worker process has died");
             Err(WorkError::Crashed(reason))
         })
     }

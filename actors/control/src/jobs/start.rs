@@ -108,12 +108,13 @@ pub fn decide(
     }
     if runs.iter().filter(|run| !run.run.state.is_over()).count() >= RUNS_OF_TIMES_MAX {
         return Err(StartError::Full(format!(
-            "{key} has {RUNS_OF_TIMES_MAX} runs that are not over; ask again later"
+            "{key} has {RUNS_OF_TIMES_MAX} runs that are not over; try again later"
         )));
     }
     if details >= DETAILS_FOR_STARTS_MAX {
         return Err(StartError::Full(format!(
-            "the cluster keeps {details} runs, parts and other details; ask again later, or delete jobs that you no longer need"
+            "the cluster keeps {details} runs, parts and other details; try again later, or delete jobs \
+             that you no longer need"
         )));
     }
     let id = next_id(&runs, now);
@@ -186,7 +187,7 @@ fn is_run_id(id: &str) -> bool {
 /// text of an error follows the name of the job.
 pub fn resumable<'a>(job: &Resource, runs: &'a [StoredRun]) -> Result<&'a StoredRun, &'static str> {
     let last = runs.last().filter(|run| run.run.has_failed());
-    let last = last.ok_or("has no run to take up again: the last one must have failed or been cancelled")?;
+    let last = last.ok_or("has no run to resume: the last one must have failed or been cancelled")?;
     if last.run.began.is_empty() || last.run.revision == job.revision.get() {
         Ok(last)
     } else {

@@ -555,7 +555,7 @@ fn a_nightly_job_becomes_a_stream_by_its_addresses_and_mistakes_are_named() {
             "kafka://b:9092/in",
             "kafka://b:9092/out",
             r#", "where": "id > 1""#,
-            "spec.where: says nothing of topics",
+            "spec.where: does not apply to topics",
         ),
     ] {
         let refused = spec(from, to, more).check().unwrap_err().to_string();

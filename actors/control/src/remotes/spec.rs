@@ -168,7 +168,7 @@ impl Kind for Remote {
         let is_free =
             |name: &str| name.parse::<HeaderName>().is_ok_and(|name| !OWN_HEADERS.contains(&name.as_str()));
         if let Some(name) = self.headers.keys().find(|name| !is_free(name)) {
-            return invalid(&format!("headers.{name}"), "is no header that can be set".to_owned());
+            return invalid(&format!("headers.{name}"), "is not a header that can be set".to_owned());
         }
         if !(1..=CONCURRENCY_MAX as usize).contains(&self.concurrency()) {
             return invalid("concurrency", format!("must be from 1 to {CONCURRENCY_MAX}"));

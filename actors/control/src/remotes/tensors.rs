@@ -156,7 +156,7 @@ pub(super) fn for_server(
         {
             let TensorSpec { name, data_type, .. } = &input.spec;
             return Err(format!(
-                "input '{name}' has a gap or a fraction, which the service's {} cannot hold",
+                "input '{name}' has a missing value or a fraction, which the service's {} cannot hold",
                 data_type.name()
             ));
         }
@@ -198,7 +198,10 @@ pub(super) fn json_body(
         let written = write_json(data_type.name(), raw, body).ok().filter(|()| !has_special);
         body.push('}');
         written.ok_or_else(|| {
-            format!("input '{name}' has gaps, infinities or bytes, which only the format v2Grpc can pass on")
+            format!(
+                "input '{name}' has missing values, infinities or bytes, which only the format v2Grpc can \
+                 pass on"
+            )
         })
     })?;
     push_parameters("parameters", &parts.parameters, &mut body);
@@ -250,7 +253,7 @@ fn unfit() -> String {
 fn message_in<M: Message + Default>(body: &Bytes) -> Result<M, String> {
     let is_plain = body.first() == Some(&0) && body.len() >= GRPC_PREFIX_BYTES;
     let message = is_plain.then(|| M::decode(body.slice(GRPC_PREFIX_BYTES..)).ok()).flatten();
-    message.ok_or_else(|| "it is no message of the protocol".to_owned())
+    message.ok_or_else(|| "it is not an Open Inference Protocol message".to_owned())
 }
 
 pub(super) fn json_metadata(answer: &[u8]) -> Result<RemoteMetadata, String> {

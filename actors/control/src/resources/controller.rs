@@ -102,7 +102,7 @@ pub async fn propose(consensus: &Consensus, command: ResourceCommand) -> Option<
     match consensus.propose(&principal, request_id, command, PROPOSE_TIMEOUT).await {
         Ok(accepted) => Some(accepted.changed),
         Err(error) => {
-            tracing::warn!(%error, "the state of some resources was not recorded; it is decided anew");
+            tracing::warn!(%error, "the state of some resources was not recorded; it is decided again");
             None
         }
     }

@@ -36,7 +36,7 @@ impl FieldError {
     /// The error for a `name` at `path` that is not among the known names.
     fn unknown(path: String, name: &str, known: &[&str]) -> Self {
         if known.is_empty() {
-            return Self::new(path, "is not known here: nothing is to be said here");
+            return Self::new(path, "is not known here: this object has no fields");
         }
         let meant = did_you_mean_if_alike(name, known.iter().copied()).unwrap_or_default();
         Self::new(path, format!("is not known here; known are {}{meant}", known.join(", ")))

@@ -77,7 +77,10 @@ struct SharedState {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum DryRunError {
     /// Only the leader knows the counts of all nodes.
-    #[error("this node does not lead and does not know what all nodes count; ask the leader")]
+    #[error(
+        "this node is not the leader, so it does not have the counts of all nodes; send the request to the \
+         leader"
+    )]
     NotLeading,
     /// A start of the rollout would be refused.
     #[error("{0}")]
@@ -265,7 +268,7 @@ impl RolloutController {
                 "refused"
             }
             Err(error) => {
-                tracing::warn!(%error, "the step was not recorded; it is decided anew");
+                tracing::warn!(%error, "the step was not recorded; it is decided again");
                 "not_recorded"
             }
         };

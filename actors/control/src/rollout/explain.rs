@@ -115,17 +115,20 @@ pub enum RoutingStep {
 pub enum ExplainError {
     /// The id names a model that did not exist at its epoch.
     #[error(
-        "the id names model number {model_id}, which this cluster did not have at epoch {epoch}; is it of another cluster?"
+        "the id names model number {model_id}, which this cluster did not have at revision {epoch}; is it \
+         from another cluster?"
     )]
     UnknownModel { model_id: u64, epoch: Epoch },
     /// The log entry of the epoch did not change the model's route.
     #[error(
-        "the id says epoch {epoch}, at which nothing changed the route of model '{model}'; is it of another cluster?"
+        "the id names revision {epoch}, at which nothing changed the route of model '{model}'; is it from \
+         another cluster?"
     )]
     UnknownEpoch { model: ModelName, epoch: Epoch },
     /// The id does not fit the route: a rule, a rollout or an owner is missing.
     #[error(
-        "the id does not fit the route of model '{model}' at epoch {epoch}: {what} was not there; is it of another cluster?"
+        "the id does not fit the route of model '{model}' at revision {epoch}: {what} was not there; is it \
+         from another cluster?"
     )]
     DoesNotFit {
         model: ModelName,

@@ -47,7 +47,7 @@ impl fmt::Display for RoutingStep {
                 write!(f, "node {node} decided it, as number {sequence} since its start number {boot}")
             }
             Self::Route { epoch, weights } => {
-                write!(f, "the route of epoch {epoch} was in force:")?;
+                write!(f, "the route of revision {epoch} was in force:")?;
                 weights.iter().try_for_each(|(version, weight)| write!(f, " {version}={}", percent(*weight)))
             }
             Self::Pinned => write!(
@@ -55,7 +55,7 @@ impl fmt::Display for RoutingStep {
                 "the request named its version itself, or came to a node that was cut off and sent everybody to the stable one, so nothing was drawn; `starling get decisions --decision ID` shows which, while the node keeps it"
             ),
             Self::RuleNotMet { index, name } => {
-                write!(f, "rule {} '{name}' asks for what the request does not say", u32::from(*index) + 1)
+                write!(f, "rule {} '{name}' does not match the request", u32::from(*index) + 1)
             }
             Self::RuleLeftOut { index, name, bucket, portion } => write!(
                 f,

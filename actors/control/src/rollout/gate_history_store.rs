@@ -134,7 +134,7 @@ impl GateHistoryStore {
             if is_behind || active > 0 {
                 let copied = self.copy(0).await;
                 if let Err(reason) = &copied {
-                    tracing::debug!(%reason, "what gates saw was not copied from the leader");
+                    tracing::debug!(%reason, "cannot copy the gate history from the leader");
                 }
                 is_behind = copied.is_err();
             }

@@ -79,7 +79,7 @@ impl RolloutMetrics {
             requests: registry.counters(
                 "starling_rollout_requests_total",
                 &OF_ARM,
-                "Predictions that clients asked this node for, by the rollout's arm that was to answer",
+                "Prediction requests to this node, by the rollout arm that they were routed to",
             )?,
             errors: registry.counters(
                 "starling_rollout_errors_total",
@@ -95,18 +95,18 @@ impl RolloutMetrics {
                 "starling_rollout_request_duration_seconds",
                 &OF_ARM,
                 &DURATION_BUCKETS,
-                "Time of the answers, to one percent",
+                "Response latency, accurate to one percent",
             )?,
             rewards: gauges("starling_rollout_rewards", "Rewards that count")?,
             reward_sum: gauges("starling_rollout_reward_sum", "Sum of the rewards that count")?,
             weight: gauges("starling_rollout_weight", "Share of the traffic, 0 to 1")?,
             posterior_mean: gauges(
                 "starling_rollout_posterior_mean",
-                "Mean reward that a bandit's arm is believed to have; on the leader",
+                "Estimated mean reward of a bandit's arm; on the leader",
             )?,
             probability_best: gauges(
                 "starling_rollout_probability_best",
-                "Of a bandit's arm to be the best; on the leader",
+                "Probability that a bandit's arm is the best; on the leader",
             )?,
             phase: registry.gauges(
                 "starling_rollout_phase",
@@ -121,7 +121,7 @@ impl RolloutMetrics {
             gate: registry.gauges(
                 "starling_rollout_gate",
                 &["model", "version", "rollout", "gate"],
-                "What a gate says: 1 pass, 0 cannot tell, -1 fail; on the leader",
+                "Verdict of a gate: 1 pass, 0 inconclusive, -1 fail; on the leader",
             )?,
             steps: registry.counters(
                 "starling_rollout_steps_total",

@@ -42,7 +42,7 @@ pub(super) async fn past_plan(
         match newest_plan(history, name, start, end).await? {
             Newest::Plan(plan) => return Ok(Some(*plan)),
             Newest::Gap(gap) => {
-                tracing::warn!(rollout = %name, "its webhooks are not known, because this node lacks {gap}");
+                tracing::warn!(rollout = %name, "its webhooks are not known, because this node is missing {gap}");
                 return Ok(None);
             }
             Newest::Nothing => {}

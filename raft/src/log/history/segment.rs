@@ -339,7 +339,7 @@ impl OpenSegment {
             }
         }
         let Some(extent) = extent else {
-            tracing::warn!(path = %path.display(), bytes = length, "history segment held no whole event: removed");
+            tracing::warn!(path = %path.display(), bytes = length, "removed a history segment that had no complete event");
             fs::remove_file(path).map_err(|error| with_path(error, path))?;
             fsync_dir(dir)?;
             return Ok(RecoveredSegment::Nothing);
@@ -354,7 +354,7 @@ impl OpenSegment {
         if end < length {
             tracing::warn!(
                 path = %path.display(), bytes = length - end, last_index = extent.last.index.get(),
-                "history segment had a torn tail: cut, to be applied again"
+                "truncated the torn tail of a history segment; its events will be applied again"
             );
             file.set_len(end).map_err(|error| with_path(error, path))?;
         }
@@ -490,6 +490,6 @@ pub(super) fn with_path(error: io::Error, path: &Path) -> io::Error {
 pub(super) fn damaged(path: &Path, reason: &str) -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidData,
-        format!("history segment {} is damaged: {reason}; fetch it from another node", path.display()),
+        format!("history segment {} is corrupt: {reason}; fetch it from another node", path.display()),
     )
 }

@@ -74,7 +74,7 @@ pub enum OpenError {
         dir: PathBuf,
         what: String,
     },
-    #[error("the log in {dir} is damaged: {what}; this node must not vote under its identity again")]
+    #[error("the log in {dir} is corrupt: {what}; this node must not vote under its identity again")]
     Damaged {
         /// The log's directory.
         dir: PathBuf,

@@ -45,7 +45,7 @@ impl SledDisk {
         let database = match open_sled(dir, &sled_dir, options) {
             Ok(database) => database,
             Err(OpenError::Damaged { what, .. }) if nothing_was_ever_promised(dir) => {
-                tracing::warn!(%what, "the log's first start was interrupted; starting it anew");
+                tracing::warn!(%what, "the log's first start was interrupted; starting it again");
                 fs::remove_dir_all(&sled_dir).map_err(unreadable)?;
                 fs::create_dir_all(&sled_dir).map_err(unreadable)?;
                 open_sled(dir, &sled_dir, options)?

@@ -80,7 +80,10 @@ fn what_no_experiment_decided_says_why() {
     cluster.start_rollout("ab", ab_test("m", &[("a", "v1", 500_000), ("b", "v2", 500_000)]));
     let ledger = ledger(&cluster);
     let epoch = before.epoch;
-    assert_eq!(why_not(&ledger, before), format!("no rollout owned the route of its model at epoch {epoch}"));
+    assert_eq!(
+        why_not(&ledger, before),
+        format!("no rollout owned the route of its model at revision {epoch}")
+    );
     let inside = decision(&cluster, 7);
     let by_rule = Decision { rule: Some(0), ..inside };
     assert_eq!(why_not(&ledger, by_rule), "a rule of the route decided, and no experiment");
@@ -89,7 +92,7 @@ fn what_no_experiment_decided_says_why() {
     let deleted = Decision { model_id: 99, ..inside };
     assert_eq!(why_not(&ledger, deleted), "its model (id 99) is not there, or not any more");
     let never = Decision { epoch: Epoch::new(999), ..inside };
-    assert_eq!(why_not(&ledger, never), "no rollout owned the route of its model at epoch 999");
+    assert_eq!(why_not(&ledger, never), "no rollout owned the route of its model at revision 999");
 }
 
 #[test]
@@ -169,9 +172,9 @@ fn a_bandits_rewards_are_credited_however_often_it_has_published_since() {
     let newest = cluster.state.routes.get("m").unwrap().epoch;
     let credit = ledger(&cluster).credit_to(&said, None, None).unwrap();
     assert_eq!((credit.arm, credit.epoch), (Ordinal::new(2), newest), "all epochs are summed up as one");
-    assert!(why_not(&ledger(&cluster), plain).contains("so many epochs since"));
+    assert!(why_not(&ledger(&cluster), plain).contains("so many route revisions since"));
     let nobody = Decision { drawn: Some(Drawn::new(Ordinal::new(3), started)), ..plain };
-    assert!(why_not(&ledger(&cluster), nobody).contains("so many epochs since"));
+    assert!(why_not(&ledger(&cluster), nobody).contains("so many route revisions since"));
 }
 
 #[test]
@@ -182,7 +185,7 @@ fn an_a_b_tests_rewards_need_the_weights_of_their_epoch() {
     let early = Decision { drawn, ..decision(&cluster, 7) };
     assert!(ledger(&cluster).credit_to(&early, None, None).is_ok());
     change_weights_often(&mut cluster, "ab");
-    assert!(why_not(&ledger(&cluster), early).contains("so many epochs since"));
+    assert!(why_not(&ledger(&cluster), early).contains("so many route revisions since"));
 }
 
 #[test]

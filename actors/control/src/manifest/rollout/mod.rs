@@ -117,7 +117,7 @@ fn checked_fence(fence: Fence, plan: &RolloutSpec<VersionChoice>) -> Parsed<When
     let problem = match (&plan.strategy, WhenCutOff::from(fence)) {
         (Strategy::Shadow { .. }, _) => "is not for shadow, which changes no weights".to_owned(),
         (Strategy::AbTest(_) | Strategy::Bandit(_), _) => {
-            format!("is not for {}, whose arms answer side by side anyway", plan.strategy_name())
+            format!("is not for {}, whose arms serve requests at the same time anyway", plan.strategy_name())
         }
         (_, WhenCutOff::NoFence) => {
             "is false: a rollout takes no fence away; `fence: false` in the model's manifest does".to_owned()

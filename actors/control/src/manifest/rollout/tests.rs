@@ -84,8 +84,16 @@ fn a_fence_is_for_strategies_that_go_from_step_to_step() {
     assert_eq!(fence(canary, "true"), Ok(Some(WhenCutOff::Freeze)));
     assert_eq!(fence("blueGreen: {}", "{ whenCutOff: refuse }"), Ok(Some(WhenCutOff::Refuse)));
     for (strategy, value, refusal) in [
-        (format!("abTest: {{ {arms} }}"), "true", "is not for abTest, whose arms answer side by side anyway"),
-        (format!("bandit: {{ {arms} }}"), "true", "is not for bandit, whose arms answer side by side anyway"),
+        (
+            format!("abTest: {{ {arms} }}"),
+            "true",
+            "is not for abTest, whose arms serve requests at the same time anyway",
+        ),
+        (
+            format!("bandit: {{ {arms} }}"),
+            "true",
+            "is not for bandit, whose arms serve requests at the same time anyway",
+        ),
         ("shadow: {}".to_owned(), "true", "is not for shadow, which changes no weights"),
         (
             canary.to_owned(),
@@ -604,7 +612,7 @@ fn mistakes_are_named_with_the_path_and_what_would_be_right() {
         ),
         (
             experiment("{ bandit: { arms: { v1: 50%, v2: 50% }, policy: { ucb1: { floor: 1% } } } }"),
-            "spec.strategy.bandit.policy.ucb1.floor: is not known here: nothing is to be said here",
+            "spec.strategy.bandit.policy.ucb1.floor: is not known here: this object has no fields",
         ),
     ];
     let invalid: Vec<String> = cases

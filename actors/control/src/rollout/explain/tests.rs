@@ -149,7 +149,7 @@ fn every_step_of_a_decision_in_an_experiment_is_said() {
         says(&explanation),
         [
             "node 1001 decided it, as number 42 since its start number 3",
-            &format!("the route of epoch {} was in force: v1=50% v2=50%", cluster.index),
+            &format!("the route of revision {} was in force: v1=50% v2=50%", cluster.index),
             "rollout 'ab' enrols 40%: bucket 123456 of 1000000 is below 400000, so it takes part",
             "bucket 734211 of 1000000 lies in 500000..1000000, which v2 owns (arm 'treatment'); all of it is 50%",
         ]
