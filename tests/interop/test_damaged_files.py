@@ -47,7 +47,7 @@ class DamagedFiles(unittest.TestCase):
         file = rot(second)
         second.start_again()
         eventually("the file is what it was", lambda: file.exists() and file.read_bytes() == sound)
-        [told] = [line for line in second.log().splitlines() if "is damaged" in line]
+        [told] = [line for line in second.log().splitlines() if "is corrupt" in line]
         self.assertIn('"model":"digits"', told)
         eventually("both nodes have loaded the model", holders)
 
@@ -55,7 +55,7 @@ class DamagedFiles(unittest.TestCase):
         code, said = verify(second)
         self.assertEqual(code, 1, said)
         self.assertRegex(
-            said, r"node \d+: version v1 of model 'digits': its file was damaged, and was fetched anew from a peer"
+            said, r"node \d+: version v1 of model 'digits': its file was corrupt, and was fetched again from a peer"
         )
         self.assertEqual(file.read_bytes(), sound)
         code, said = verify(second)

@@ -74,7 +74,7 @@ class LargeValues(unittest.TestCase):
         ]:
             status, _, text = node.ask("POST", "/v1/feedback", f'{{"decision": "{decision}", {fields}}}'.encode())
             self.assertEqual(status, 400, (fields, text))
-        self.assertIn("no finite number", node.attempt("feedback", decision, "--value", "1e400").stderr)
+        self.assertIn("finite number", node.attempt("feedback", decision, "--value", "1e400").stderr)
         self.assertEqual(node.query("SELECT * FROM labels"), [])
 
     def test_configuration(self):

@@ -434,7 +434,7 @@ class Cluster(unittest.TestCase):
             self.assertEqual(asked()[0], ["ada", "bob", "cay"])
             ask(lost, "dan")
             lost.kill()
-            silent = f"node {lost.node_id()} is not heard"
+            silent = f"node {lost.node_id()} is unavailable"
             customers, notes = eventually("its silence is noticed", lambda: (said := asked()) and silent in said[1] and said)
             self.assertEqual(customers, ["ada", "bob", "cay"])
             refused = forget()
@@ -509,7 +509,7 @@ class Cluster(unittest.TestCase):
                 command = [BINARY, "--server", nodes[0].server, "forget", "digits", "--where", "parameters.customer = 'bob'"]
                 return subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS)
 
-            named = f"node {silent.node_id()} is not heard"
+            named = f"node {silent.node_id()} is unavailable"
             partly = eventually("its silence is noticed", lambda: (said := forget()) and named in said.stderr and said)
             self.assertEqual(partly.returncode, 3, partly.stderr)
             self.assertEqual(customers(*nodes[:2]), {"ada"})

@@ -94,7 +94,7 @@ class Size(unittest.TestCase):
         eventually("the node is down", lambda: "nodeDown" in first.attempt("status").stdout)
         self.assertEqual(second.query("SELECT count(*) AS n FROM predictions"), [{"n": 4}])
         self.assertEqual((count(first, "churn-eu"), count(first, "churn")), (1, 2))
-        self.assertIn(f"node {lost_id} is not heard", first.attempt("query", "FROM idle").stderr)
+        self.assertIn(f"node {lost_id} is unavailable", first.attempt("query", "FROM idle").stderr)
 
     def test_the_page_and_the_signals_of_a_model_agree_with_those_of_the_cluster(self):
         first = self.start()

@@ -209,7 +209,7 @@ mod tests {
             model: "churn".into(),
             version: "v3".into(),
             sha256: "ab".into(),
-            fault: "its file was damaged, and was fetched anew from a peer".into(),
+            fault: "its file was corrupt, and was fetched again from a peer".into(),
         };
         let damaged = NodeDigest { node_id: 1001, file_faults: vec![fault], ..NodeDigest::default() };
         let silent =
@@ -217,7 +217,7 @@ mod tests {
         assert_eq!(
             file_faults(&[NodeDigest::default(), damaged, silent]),
             [
-                "node 1001: version v3 of model 'churn': its file was damaged, and was fetched anew from a peer",
+                "node 1001: version v3 of model 'churn': its file was corrupt, and was fetched again from a peer",
                 "node 1002: not all of its files were checked: it is not alive",
             ]
         );

@@ -259,7 +259,7 @@ mod tests {
             |name: &str, datatype: &str| Column { name: name.to_owned(), datatype: datatype.to_owned() };
         let answer = QueryResult {
             count: 28_950,
-            notes: vec!["node 3 is not heard".to_owned()],
+            notes: vec!["node 3 is unavailable".to_owned()],
             columns: vec![
                 column("time", "timestamp"),
                 column("<b>&\"", "text"),
@@ -280,7 +280,7 @@ mod tests {
             ">14:31:00</time></td><td>&lt;i&gt;&amp;&quot;</td><td class=\"num\">31\u{202f}200</td>",
             "<td>{&quot;a&quot;:null}</td>",
             "x…</td><td class=\"num\">-0.5</td><td>[1]</td>",
-            "node 3 is not heard",
+            "node 3 is unavailable",
             "These are the first 2.",
             "It took 0.2 s.",
             "no &lt;tables&gt;",
