@@ -119,7 +119,7 @@ def differing_paths(theirs, ours, path=""):
 
 def is_named(path, warning):
     if path == "took":
-        return "lacks the keys beside `result`" in warning
+        return "lacks the keys next to `result`" in warning
     return any(re.match(rf"{re.escape(name)}($|[.\[])", path) for name in re.findall("`(.+?)`", warning))
 
 

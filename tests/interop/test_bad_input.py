@@ -361,7 +361,7 @@ class Bodies(Bad):
             self.assertIn(f"{said}, the body has {len(body)} bytes", error)
         for said in ("-1", "1e3", "all", str(2**64)):
             error = self.refused_rest(body, {"Inference-Header-Content-Length": said})
-            self.assertIn("must be a whole number", error)
+            self.assertIn("must be an integer", error)
 
     def test_binary_sizes_that_are_none(self):
         for size in (-1, 1.5, "16", 2**64):

@@ -174,7 +174,7 @@ class BenchRequests(unittest.TestCase):
 
         code, _, complained = self.run_bench(address, *few)
         self.assertEqual(code, 2)
-        self.assertIn("does not say what model 'm' takes; --input FILE sends a whole request", complained)
+        self.assertIn("does not report the inputs of model 'm'; use --input FILE to send a complete request", complained)
 
     def test_a_shape_is_sent_and_its_rows_are_counted(self):
         model = Model()
@@ -253,7 +253,7 @@ class BenchRequests(unittest.TestCase):
         eventually("the end", ended)
         said, complained = bench.communicate()
         self.assertEqual(bench.returncode, 6, complained)
-        self.assertIn("stopped before the requests in flight were answered", complained)
+        self.assertIn("stopped before the requests in flight finished", complained)
         self.assertTrue(said.splitlines()[1].startswith("2 clients"), said)
 
     def test_an_interrupt_is_heard_while_no_load_runs(self):

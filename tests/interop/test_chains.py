@@ -130,7 +130,7 @@ class WithoutPickles(ChainTest):
             ([f"{fits}#y"], "--map-output"),
             ([fits] * 4, "at most 4 steps"),
             ([self.files / "notes.txt"], "a model.py can combine"),
-            ([fits, "--pooling", "cls"], "models that read texts"),
+            ([fits, "--pooling", "cls"], "are for text models"),
             ([fits, "--engine", "python"], "only to pickles"),
             ([fits, "--engine", "native"], "only to pickles"),
         ]:

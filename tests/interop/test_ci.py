@@ -71,7 +71,7 @@ class Alone(unittest.TestCase):
     def test_what_fails_is_told_with_one_exit_code(self):
         for arguments, name, words in [
             (["--golden", "wrong.json"], "model", "golden sample 'wrong.json' is not reproduced"),
-            (["--max-latency", "1us"], "latency", "99 of 100 single rows"),
+            (["--max-latency", "1us"], "latency", "p99 latency of single rows"),
             (["--labels", "holdout.csv", "--min", "accuracy=0.9"], "accuracy", "on 6 rows"),
             (["--labels", "holdout.csv", "--max", "rmse=0.1"], "rmse", "on 6 rows"),
         ]:
@@ -206,14 +206,14 @@ class BesideACluster(unittest.TestCase):
         against = ["--against", f"{node.server}/digits"]
         code, checks, report = ci(MODELS / "digits-v2.onnx", *against, "--slower-than-live", "100%")
         self.assertEqual(code, 0, report)
-        self.assertEqual(checks["answers"]["says"], "the same as those of the live version to 30 recorded rows")
+        self.assertEqual(checks["answers"]["says"], "the same predictions as the live version for 30 recorded rows")
         self.assertEqual(checks["time beside live"]["wanted"], "at most +100%")
         (version,) = json.loads(node.run("get", "versions", "digits", "-o", "json"))
         self.assertEqual(report["digest"], version["sha256"])
 
         code, checks, report = ci(MODELS / "digits-v1.onnx", *against)
         self.assertEqual(code, 0, report)
-        self.assertIn("asked the same 30 recorded rows: ", checks["answers"]["says"])
+        self.assertIn("on the same 30 recorded rows: ", checks["answers"]["says"])
         code, checks, report = ci("churn.onnx", *against, "--max-latency", "60s")
         self.assertEqual((code, checks["answers"]["passed"], checks["latency"]["passed"]), (1, False, True), report)
         self.assertIn("the versions take different inputs", checks["answers"]["says"])

@@ -106,7 +106,7 @@ class CommandLine(unittest.TestCase):
             code, said = refused("model", "push", "lost", folder / "identity.onnx", server=server)
             thread.join()
         self.assertEqual(code, 3, said)
-        self.assertIn("the connection to the node was lost before it had answered", said)
+        self.assertIn("the connection to the node was lost before it responded", said)
 
     def test_the_newest_events_about_a_model_are_told_in_words(self):
         node.serve("told", "v1", IDENTITY)

@@ -60,7 +60,7 @@ class DamagedFiles(unittest.TestCase):
         self.assertEqual(file.read_bytes(), sound)
         code, said = verify(second)
         self.assertEqual(code, 0, said)
-        self.assertIn("all 2 model files on them are what they were", said)
+        self.assertIn("all 2 model files match their checksums", said)
 
 
 if __name__ == "__main__":

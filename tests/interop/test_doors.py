@@ -70,7 +70,7 @@ class Loopback(unittest.TestCase):
                 url = f"{scheme}://{ADDRESS}:{server.rest.rsplit(':', 1)[1]}/v2/models"
                 for source in ("127.0.0.1", "127.0.0.6"):
                     status, said = curl(url, "--header", "host: localhost", source=source)
-                    self.assertEqual((status, "say who you are" in said), (401, True), f"{source} asks {url}: {said}")
+                    self.assertEqual((status, "authentication is required" in said), (401, True), f"{source} asks {url}: {said}")
         # Its connection does not leave the machine, so that a token may come in the clear.
         token = f"authorization: Bearer {node.tokens['viewer']}"
         self.assertEqual(curl(f"http://{node.rest}/v2/models", "--header", token, source="127.0.0.6")[0], 200)
@@ -86,7 +86,7 @@ class Loopback(unittest.TestCase):
         self.assertEqual(curl(f"http://{strict.rest}/v2/models")[0], 401)
         self.assertEqual(curl(f"http://{strict.metrics}/metrics")[0], 401)
         refused = User(self).run("--server", strict.grpc, "get", "models")
-        self.assertEqual((refused.returncode, "say who you are" in refused.stderr), (5, True), refused.stderr)
+        self.assertEqual((refused.returncode, "authentication is required" in refused.stderr), (5, True), refused.stderr)
         # Whoever can read the secret is an administrator all the same.
         admin = User(self, STARLING_SECRET_FILE=os.environ["STARLING_SECRET_FILE"])
         allowed = admin.run("--server", strict.grpc, "get", "models")
@@ -234,7 +234,7 @@ class Login(unittest.TestCase):
         gone.kill()
         asked = ada.run("get", "models")
         self.assertEqual((asked.returncode, "digits" in asked.stdout), (0, True), asked.stderr)
-        self.assertIn(f"{gone.server} does not answer; https://", asked.stderr)
+        self.assertIn(f"{gone.server} does not respond; using https://", asked.stderr)
         # For a node that is named alone no other answers; several may be named.
         self.assertEqual(ada.run("--server", gone.server, "get", "models").returncode, 3)
         both = f"{gone.server},{other.server}"

@@ -100,7 +100,7 @@ class ExitCodes(unittest.TestCase):
         self.assertEqual(third.exit_code(), 2, third.log())
         self.assertEqual(list(self.temporary.iterdir()), [])
         exported = "".join(str(message) for path, _, message in collector.took if path == LOGS)
-        self.assertIn("this node ends", exported)
+        self.assertIn("this node exits", exported)
 
 
 if __name__ == "__main__":

@@ -120,7 +120,7 @@ class WorkflowTest(unittest.TestCase):
         # The model has no inference log. The limit on time is lifted, because the machine may be busy.
         code, output = self.judge(**{"slower-than-live": ""})
         self.assertEqual(code, 0, output)
-        self.assertIn("the same as those of the live version to 2 rows", output)
+        self.assertIn("the same predictions as the live version for 2 rows", output)
         self.write_model("score", "Abs")
         code, output = self.roll_out("v2", "abort")
         self.assertEqual(code, 7, output)

@@ -116,7 +116,7 @@ class Buckets(unittest.TestCase):
         declare("digits-customers", model="digits", schedule="0 3 * * *", write="append", **{"from": "s3://lake/x/", "to": "s3://lake/y/"})
         command = ["run", "digits", "--from", "s3://lake/other/customers/", "--to", "s3://lake/scores/", "--on-cluster"]
         self.assertIn("job digits-customers-2", try_to(first, *command))
-        self.assertIn("a job digits-customers that works or has a schedule", try_to(first, *command, "--name", "digits-customers"))
+        self.assertIn("a job digits-customers that is running or has a schedule", try_to(first, *command, "--name", "digits-customers"))
 
     def test_a_table_gets_new_files_alone_and_each_run_with_one_commit(self):
         declare(

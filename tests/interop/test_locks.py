@@ -201,7 +201,7 @@ class Tokens(unittest.TestCase):
         self.assertEqual(ask("POST /v2/models/digits/infer", bearer, body)[0], 200)
         self.assertEqual(ask("GET /v1/models/fraud/openapi.json", bearer)[0], 404)
         status, said = ask("POST /v2/models/fraud/infer", bearer, body)
-        self.assertEqual((status, json.loads(said)["error"]), (404, "there is no model 'fraud' that you may ask about"))
+        self.assertEqual((status, json.loads(said)["error"]), (404, "there is no model 'fraud' that you may access"))
         for words in (
             ("route", "set", "fraud", "v1=100"),
             ("model", "delete", "fraud"),
@@ -211,7 +211,7 @@ class Tokens(unittest.TestCase):
         ):
             code, said = starling(*words, token=token)
             self.assertNotEqual(code, 0, words)
-            self.assertIn("there is no model 'fraud' that you may ask about", said, words)
+            self.assertIn("there is no model 'fraud' that you may access", said, words)
         client = tritonclient.grpc.InferenceServerClient(node.grpc, ssl=True, root_certificates=str(node.authority))
         answers = []
         client.start_stream(lambda result, error: answers.append((result, error)), headers=bearer)
@@ -425,10 +425,10 @@ class IdentityProvider(unittest.TestCase):
             "has expired": self.token(exp=now - 3600),
             "it is not valid yet": self.token(nbf=now + 3600),
             "for another audience": self.token(aud="other"),
-            "of another issuer": self.token(iss="https://evil.example"),
+            "from another issuer": self.token(iss="https://evil.example"),
             "its signature is wrong": self.token(key=self.other),
-            "its key is none that the issuer publishes": self.token(header={"kid": "two"}),
-            "it is no JWT of an algorithm with a signature": self.token(header={"alg": "none"}),
+            "its key is not one that the issuer publishes": self.token(header={"kid": "two"}),
+            "it is not a signed JWT": self.token(header={"alg": "none"}),
             "another algorithm": self.token(header={"alg": "PS256"}),
             "none of its groups has a role here": self.token(groups=["sales"]),
         }.items():
@@ -440,7 +440,7 @@ class IdentityProvider(unittest.TestCase):
         type(self).published = ("two", self.other)
         eventually("the new key is there", lambda: self.asked(self.token(**new))[0] == 200)
         status, body = self.asked(old)
-        self.assertEqual((status, "its key is none that the issuer publishes" in body), (401, True), body)
+        self.assertEqual((status, "its key is not one that the issuer publishes" in body), (401, True), body)
         # What was fetched stays while nobody answers there.
         self.server.shutdown()
         self.server.server_close()
@@ -525,7 +525,7 @@ class Clients(unittest.TestCase):
 
     def test_who_speaks_openly_is_told_to_use_tls(self):
         status, body = ask("GET /v2/models", node.bearer("admin"), scheme="http")
-        self.assertEqual((status, json.loads(body)["error"]), (403, "this node answers under TLS only: ask https://"))
+        self.assertEqual((status, json.loads(body)["error"]), (403, "this node requires TLS: use https://"))
 
     def test_a_certificate_out_of_date_is_named(self):
         for first, last in ((2020, 2021), (2090, 2091)):

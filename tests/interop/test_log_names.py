@@ -179,7 +179,7 @@ class LogNames(unittest.TestCase):
         self.assertRegex(compared, r"(?m)^y +4 \(100\.0%\) +19\.5000 +26\.0000")
         (self.folder / "double.onnx").write_bytes(onnx_file.identity([("monthlyFee", "y", "FP64", [-1])], "Neg"))
         checked = self.node.run("ci", self.folder / "double.onnx", "--against", "widened")
-        self.assertIn("the same as those of the live version", " ".join(checked.split()))
+        self.assertIn("the same predictions as the live version", " ".join(checked.split()))
 
     def test_the_gaps_of_an_integer_are_replayed_for_a_version_that_takes_floats(self):
         for label, number in [("v2", "1.5"), ("v1", "1")]:

@@ -77,7 +77,7 @@ class Embeddings(unittest.TestCase):
             client.embeddings.create(model="kinds", input="a")
         with self.assertRaisesRegex(openai.NotFoundError, "unknown model: 'nope'"):
             client.embeddings.create(model="nope", input="a")
-        with self.assertRaisesRegex(openai.NotFoundError, "there are /v1/embeddings and /v1/models"):
+        with self.assertRaisesRegex(openai.NotFoundError, "paths are /v1/embeddings and /v1/models"):
             client.chat.completions.create(model="search", messages=[{"role": "user", "content": "a"}])
 
     def test_input_type_chooses_the_prompt(self):

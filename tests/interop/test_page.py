@@ -313,7 +313,7 @@ class Pages(unittest.TestCase):
         for other in nodes[1:]:
             self.addCleanup(other.signal, signal.SIGCONT)
             other.signal(signal.SIGSTOP)
-        words = b"This node hears no quorum"
+        words = b"This node cannot reach a quorum"
         eventually("the overview says so", lambda: words in nodes[0].ask("GET", "/ui/")[2])
         with ThreadPoolExecutor(4) as pool:
             for path, (status, _, body) in zip(pages, pool.map(lambda path: nodes[0].ask("GET", f"/ui/{path}"), pages)):

@@ -120,7 +120,7 @@ class Rights(unittest.TestCase):
         for model, flags in (("lent", ["--trust-code"]), (churn, [])):
             answers = self.assert_done(here.grpc, "run", model, "--from", "rows.csv", "--to", "-", *flags)
             self.assertEqual([float(row["twice"]) for row in csv.DictReader(answers.splitlines())], [2, 10])
-        self.assert_refused("--trust-code lets it", here.grpc, "run", "lent", "--from", "rows.csv", "--to", "-", code=2)
+        self.assert_refused("--trust-code allows that", here.grpc, "run", "lent", "--from", "rows.csv", "--to", "-", code=2)
 
     def test_code_beside_a_graph_is_never_run(self):
         both = folder / "both"
@@ -148,7 +148,7 @@ class Rights(unittest.TestCase):
             boosted = [*push, "boosted", steps, "--steps", f"embedder,head.onnx,{last}"]
             self.assert_refused("only the node's own user may", *boosted, user=SOMEBODY)
         self.assert_done(*boosted)
-        self.assert_refused("--trust-code lets it", here.grpc, "run", "boosted", *rows, code=2)
+        self.assert_refused("--trust-code allows that", here.grpc, "run", "boosted", *rows, code=2)
         self.assert_done(here.grpc, "run", "boosted", *rows, "--trust-code")
 
     def test_a_memory_limit_is_for_python_models(self):

@@ -235,7 +235,7 @@ class Record(unittest.TestCase):
         self.node.run("run", "digits", "--version", "v2", "--query", "SELECT inputs.* FROM digits", "--to", replay, "--keep", "")
         self.assertEqual(pyarrow.parquet.read_table(replay).num_rows, 50)
         shown = self.node.run("compare", "digits", "v1", "v2")
-        self.assertIn("asked the same 50 rows", shown)
+        self.assertIn("compared on the same 50 rows", shown)
         self.assertIn("output_label", shown)
         self.assertRegex(shown, r"output_probability +\d+ \(\d+\.\d%\) +0\.")
         self.assertIn("0 (0.0%)", self.node.run("compare", "digits", "v1", "v1"))

@@ -88,7 +88,7 @@ class Records(NativeTest):
         logged = pd.DataFrame(row["inputs"] for row in self.node.query("SELECT inputs FROM logged"))
         self.assertEqual((logged.km == 0).sum(), sum(row.get("km", 0) == 0 for row in ROWS))
         replayed = self.node.run("ci", folder, "--against", "logged", "--trust-code")
-        self.assertIn("the same as those of the live version to 60 recorded rows", replayed)
+        self.assertIn("the same predictions as the live version for 60 recorded rows", replayed)
         predicted = json.loads(self.node.run("predict", "logged", "--input", lines, "-o", "json"))
         self.assert_equal(predicted["outputs"]["output"], model)
 

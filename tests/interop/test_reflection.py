@@ -68,7 +68,7 @@ class Reflection(unittest.TestCase):
             with self.assertRaises(grpc.RpcError) as raised:
                 self.channel.unary_unary(path)(b"", timeout=HANG_SECONDS)
             self.assertEqual(raised.exception.code(), grpc.StatusCode.UNIMPLEMENTED)
-            self.assertIn("reflection lists those that are", raised.exception.details())
+            self.assertIn("reflection lists the available ones", raised.exception.details())
 
     def test_a_model_is_called_without_generated_code(self):
         pixels = np.fromfile(MODELS / "held_back.bin", dtype=np.uint8)[:64].astype(np.float32)

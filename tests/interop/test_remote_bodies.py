@@ -251,7 +251,7 @@ class Bodies(unittest.TestCase):
         for part in (
             "leaves out `note`",
             "refuses the keys in the request",
-            "keys beside `result`",
+            "keys next to `result`",
             "adds `result[].label`",
         ):
             self.assertIn(part, warning)

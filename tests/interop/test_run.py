@@ -281,8 +281,8 @@ class BadRows(unittest.TestCase):
     def test_they_take_the_place_of_no_other_rows(self):
         shutil.copy(folder / "customers.csv", folder / "mine.csv")
         for quarantine, reason in [
-            ("mine.csv", "mine.csv: the bad rows would take the place of a file that is read"),
-            ("churn.onnx", "churn.onnx: the bad rows would take the place of a file that is read"),
+            ("mine.csv", "mine.csv: the bad rows would overwrite an input file"),
+            ("churn.onnx", "churn.onnx: the bad rows would overwrite an input file"),
             ("./mine.parquet", "--quarantine and --to name the same file"),
         ]:
             arguments = ["--from", "mine.csv", "--to", "mine.parquet", "--quarantine", quarantine]
@@ -297,7 +297,7 @@ class Devices(unittest.TestCase):
         self.addCleanup(pipe.unlink)
         for arguments in (["--to", pipe], ["--to", "-", "--quarantine", pipe]):
             _, remarks = run("churn.onnx", "--from", "customers.csv", *arguments, code=2)
-            self.assertIn("pipe.csv: it is a device or a pipe, and a file would take its place", remarks)
+            self.assertIn("pipe.csv: it is a device or a pipe, and a file would replace it", remarks)
             self.assertTrue(pipe.is_fifo())
 
 

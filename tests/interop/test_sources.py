@@ -107,7 +107,7 @@ class Sources(unittest.TestCase):
         self.environment(HF_ENDPOINT=server.url)
         code, stderr = self.refusal("hf:me/code")
         self.assertEqual(code, 2, stderr)
-        self.assertIn("--trust-code lets it", stderr)
+        self.assertIn("--trust-code allows that", stderr)
 
     def publish(self, folder):
         """Serves a folder as the repository `me/mine` of Hugging Face."""
@@ -144,7 +144,7 @@ class Sources(unittest.TestCase):
         self.addCleanup(node.stop)
         for name, arguments in {"step": [net, "hf:me/mine/booster.json"], "folder": ["hf:me/mine"]}.items():
             with self.subTest(name):
-                self.assertIn("--trust-code lets it", node.attempt("model", "push", name, *arguments).stderr)
+                self.assertIn("--trust-code allows that", node.attempt("model", "push", name, *arguments).stderr)
                 self.assertIn("is ready: steps", node.run("model", "push", name, *arguments, "--trust-code"))
 
     def test_a_repository_without_a_model_is_named_as_the_user_did(self):

@@ -539,7 +539,7 @@ class Streams(unittest.TestCase):
             patience.start()
             self.addCleanup(patience.cancel)
             said = lambda words: next((line for line in process.stderr if words in line), None)
-            self.assertTrue(said(b"as group starling-digits-v2-early-late; answers go to"))
+            self.assertTrue(said(b"as group starling-digits-v2-early-late; predictions go to"))
             self.assertTrue(said(b"waits, and tries again: the brokers have no topic late"))
             kafka.topic("late")
             self.assertTrue(said(b"goes on"))

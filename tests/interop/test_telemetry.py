@@ -215,14 +215,14 @@ class TelemetryTest(unittest.TestCase):
         self.addCleanup(node.stop)
         for expected in (
             "OTEL_SPAN_LINK_COUNT_LIMIT is not supported",
-            "OTEL_EXPORTER_OTLP_TIMEOUT is left out, since it is not a number of milliseconds above 0",
+            "OTEL_EXPORTER_OTLP_TIMEOUT is ignored, because it is not a number of milliseconds above 0",
             "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT is taken as it is, and has to end with a path such as /v1/traces",
             "OTEL_EXPORTER_OTLP_CERTIFICATE names a file with an authority to trust",
         ):
             # Each of these requests begins a trace.
             eventually(expected, lambda: node.ask("GET", "/v2")[0] == 200 and expected in node.run("logs", "--lines", "0"))
         eventually("the lines arrive", encrypted.lines)
-        complaints = "not all telemetry arrives"
+        complaints = "some telemetry could not be exported"
         self.assertFalse([line for line, _ in encrypted.lines() if line.body.string_value == complaints])
 
 

@@ -46,7 +46,7 @@ class WhoseFault(unittest.TestCase):
         differs = "input 'x' is FP32 [-1,3] instead of FP32 [-1,2], output 'y' is FP32 [-1,3] instead of FP32 [-1,2]"
         code, said = command("route", "set", "wider", "v1=90", "v2=10")
         self.assertEqual(code, 5)
-        self.assertIn(f"version 'v2' cannot answer the requests of 'v1': {differs}", said)
+        self.assertIn(f"version 'v2' cannot serve the requests of 'v1': {differs}", said)
         self.assertIn("--force", said)
         strategy = {"canary": {"steps": [{"weight": "100%"}]}}
         manifest = {"apiVersion": "starling/v1", "kind": "Rollout", "metadata": {"name": "wider"}}
@@ -54,10 +54,10 @@ class WhoseFault(unittest.TestCase):
         (folder / "wider.yaml").write_text(json.dumps(manifest))
         code, said = command("apply", "-f", folder / "wider.yaml")
         self.assertNotEqual(code, 0)
-        self.assertIn(f"spec.to: version 'v2' cannot answer the requests of 'v1': {differs}", said)
+        self.assertIn(f"spec.to: version 'v2' cannot serve the requests of 'v1': {differs}", said)
         code, said = command("route", "set", "wider", "v2=100")
         self.assertEqual(code, 0)
-        self.assertIn(f"warning: route of wider: 'v2' takes or gives something else than 'v1': {differs}", said)
+        self.assertIn(f"warning: route of wider: 'v2' has different inputs or outputs from 'v1': {differs}", said)
         self.assertEqual(node.infer("wider", {"inputs": [tensor("x", [1, 2])]})[0], 400)
 
         def refused():

@@ -80,7 +80,7 @@ class CollectorTest(unittest.TestCase):
                 # The default interval of a minute would also meet the condition.
                 eventually("a histogram arrives", lambda: any(one["name"] == durations and one["histogram"] for one in metrics()), 30)
                 eventually("the log arrives", lambda: collector.items("resourceLogs", "scopeLogs", "logRecords"))
-                self.assertNotIn("not all telemetry arrives", node.run("logs", "--lines", "0"))
+                self.assertNotIn("some telemetry could not be exported", node.run("logs", "--lines", "0"))
 
 
 if __name__ == "__main__":

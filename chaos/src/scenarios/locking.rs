@@ -81,7 +81,7 @@ async fn change_the_secret(cluster: &mut TestCluster, load: &Load) -> Result<()>
 
 fn times_read(home: &Path) -> Result<usize> {
     let log = std::fs::read_to_string(home.join("node.log"))?;
-    Ok(log.matches("secret and certificate are read again").count())
+    Ok(log.matches("reloaded the secret and certificate").count())
 }
 
 /// Starts a node without a secret, and one with the secret of another cluster. Both must fail to join, and

@@ -152,7 +152,7 @@ async fn rewards_of_a_window_of_time_are_forgotten_and_those_after_it_are_kept()
 
     let drop = ["rollout", "drop-learning", "arms", "--from", "1h ago", "--to", between.as_str()];
     let said = starling(&mut cluster, &drop).await?;
-    assert!(said.contains("rollout arms has forgotten the rewards of "), "{said}");
+    assert!(said.contains("rollout arms has discarded the rewards of "), "{said}");
     knows(&mut cluster, good).await?;
     let history = starling(&mut cluster, &["rollout", "history", "arms"]).await?;
     assert!(history.contains(&poisoned.to_string()), "how many is in the history: {history}");

@@ -324,7 +324,7 @@ async fn files_and_json_are_taken_and_a_file_sent_twice_counts_once() -> Result<
     let (code, said) = rollouts::starling_exit(&mut cluster, &["feedback", "import", &path]).await?;
     assert_eq!(code, Some(1), "{said}");
     assert!(said.contains("duplicate 30, invalid 1"), "{said}");
-    assert!(said.contains("line 31: invalid: it is no JSON object"), "{said}");
+    assert!(said.contains("line 31: invalid: it is not a JSON object"), "{said}");
 
     let more = decide(&cluster, 0, 2).await?;
     let rest = cluster.nodes()[2].rest();

@@ -296,7 +296,7 @@ async fn to_go_back_waits_for_no_node_that_holds_a_switch_up() -> Result<()> {
     })
     .await?;
     let replaced = switching.await?.expect_err("it was taken back");
-    assert!(replaced.to_string().contains("took the place of this one"), "{replaced}");
+    assert!(replaced.to_string().contains("replaced this one"), "{replaced}");
     going_back.await??;
     assert_eq!(happened(&admin, "RouteActivated").await?, 0);
     cluster.node(paused).resume()

@@ -105,6 +105,6 @@ async fn the_command_line_moves_on_from_a_frozen_node() -> Result<()> {
     let (code, text) =
         run_to_end(cluster.site(), &["--server", &servers, "get", "nodes"], START_LIMIT).await?;
     assert_eq!(code, Some(0), "{text}");
-    assert!(text.contains(&format!("{frozen} does not answer; {working} does")), "{text}");
+    assert!(text.contains(&format!("{frozen} does not respond; using {working}")), "{text}");
     Ok(())
 }

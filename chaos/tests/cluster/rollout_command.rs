@@ -227,7 +227,7 @@ async fn arms_of_a_bandit_are_set_and_its_winner_is_named() -> Result<()> {
     let before_it_began = ["rollout", "drop-learning", "arms", "--from", "3h ago", "--to", "2h ago"];
     scene.says(&before_it_began, 0, "rollout arms has no rewards of ").await?;
     let drop = ["rollout", "drop-learning", "arms", "--from", "1h ago", "--to", "now"];
-    scene.says(&drop, 0, "rollout arms has forgotten the rewards of ").await?;
+    scene.says(&drop, 0, "rollout arms has discarded the rewards of ").await?;
     scene
         .says(&["rollout", "promote", "arms"], 5, "say which version gets everything with `--winner VERSION`")
         .await?;
@@ -271,7 +271,7 @@ async fn plans_that_cannot_be_carried_out_are_refused_with_the_fields_path() -> 
         (
             "to: v2, strategy: { shadow: {} }, gates: [{ latencyP99: { maxRatio: 2 } }]",
             5,
-            "spec.gates[0]: copies give way to requests",
+            "spec.gates[0]: mirrored requests have a lower priority",
         ),
         (
             "to: v2, strategy: { shadow: { comparison: { outputs: { label: exact } } } }",
@@ -281,7 +281,7 @@ async fn plans_that_cannot_be_carried_out_are_refused_with_the_fields_path() -> 
         (
             "strategy: { bandit: { arms: { v1: 50%, v2: 50% }, reward: { conversion: {}, labels: { click: 3 } } } }",
             5,
-            "spec.strategy.bandit.reward.labels.click: counts for 3, which is no reward here",
+            "spec.strategy.bandit.reward.labels.click: counts for 3, which is not a valid reward here",
         ),
         (
             "strategy: { bandit: { arms: { v1: 50%, v2: 50% }, floor: 60% } }",
@@ -291,7 +291,7 @@ async fn plans_that_cannot_be_carried_out_are_refused_with_the_fields_path() -> 
         (
             "retryOnStable: true, strategy: { bandit: { arms: { v1: 50%, v2: 50% } } }",
             5,
-            "spec.retryOnStable: an arm that fails is answered for by the stable version",
+            "spec.retryOnStable: if an arm fails, the stable version serves the request",
         ),
         ("to: v9, strategy: { shadow: {} }", 4, "spec.to: model 'digits' has no version 'v9'"),
     ];
@@ -340,7 +340,7 @@ async fn versions_that_cannot_answer_the_same_requests_share_no_route() -> Resul
     let mut scene = Scene::set().await?;
     let other = scene.cluster.site().models.join("../testdata/matmul.onnx");
     scene.cluster.add_version(MODEL, "other", &other, 1).await?;
-    let refused = "version 'other' cannot answer the requests of 'v1'";
+    let refused = "version 'other' cannot serve the requests of 'v1'";
     scene.says(&["route", "set", "digits", "v1=50", "other=50"], 5, refused).await?;
     scene.says(&["route", "set", "digits", "v1=50", "other=50"], 5, "--force").await?;
     let shadowed = scene.folder.path().join("shadowed.yaml");
@@ -351,7 +351,7 @@ async fn versions_that_cannot_answer_the_same_requests_share_no_route() -> Resul
     scene.says(&["apply", "-f", text(&shadowed)], 5, &no_copies).await?;
     // Switching the whole route to an incompatible version is allowed, since no request can reach the wrong
     // version by chance.
-    let differs = "warning: route of digits: 'other' takes or gives something else than 'v1': input 'x' ";
+    let differs = "warning: route of digits: 'other' has different inputs or outputs from 'v1': input 'x' ";
     scene.says(&["route", "set", "digits", "other=100"], 0, differs).await?;
     scene.says(&["route", "set", "digits", "v1=90", "other=10", "--force"], 0, "v1=90% other=10%").await?;
     Ok(())
