@@ -67,7 +67,7 @@ fn parse_header(text: &str) -> Result<(HeaderName, HeaderValue), BenchError> {
         // The value may be a token.
         let name = text.split_once(['=', ':']).map_or("", |(name, _)| name);
         BenchError::Asked(format!(
-            "'{name}…' is no header; write NAME=VALUE, such as authorization='Bearer …'"
+            "'{name}…' is not a header; write NAME=VALUE, such as authorization='Bearer …'"
         ))
     })
 }
@@ -105,7 +105,7 @@ mod tests {
     fn what_is_no_header_is_refused() {
         for text in ["authorization", "a b=c", "a=\n"] {
             let refused = ServerAccess::new(&[text.to_owned()], None).unwrap_err().to_string();
-            assert!(refused.contains("is no header; write NAME=VALUE"), "{refused}");
+            assert!(refused.contains("is not a header; write NAME=VALUE"), "{refused}");
         }
     }
 }

@@ -31,7 +31,7 @@ pub enum BenchError {
     #[error("{0}")]
     Asked(String),
     /// The server answers, but not with the requested protocol.
-    #[error("{server} does not answer as {protocol} does: {reason}; is that its {protocol} port?")]
+    #[error("{server} does not speak {protocol}: {reason}; is that its {protocol} port?")]
     Protocol {
         server: String,
         /// Name of the requested protocol.

@@ -190,7 +190,8 @@ impl RunningBench {
     pub fn finish(mut self) -> Result<BenchResult, BenchError> {
         let mut failed = None;
         for thread in self.threads.drain(..) {
-            let ended = thread.join().unwrap_or_else(|_| Err(io::Error::other("a thread of it panicked")));
+            let ended =
+                thread.join().unwrap_or_else(|_| Err(io::Error::other("a generator thread panicked")));
             failed = failed.or_else(|| ended.err());
         }
         failed.map_or_else(|| Ok(self.sum()), |error| Err(error.into()))

@@ -136,7 +136,7 @@ impl LoadSpec {
         }
         match self.ending {
             EndCondition::After(duration) if duration.is_zero() => refuse("the duration must be above 0"),
-            EndCondition::Answers(0) => refuse("at least one request must be asked for"),
+            EndCondition::Answers(0) => refuse("the number of requests must be at least 1"),
             EndCondition::After(duration) if duration.as_nanos() / self.slice.as_nanos() > SLICES_MAX => {
                 refuse("the duration has more than 86400 slices; ask for longer ones")
             }

@@ -128,8 +128,8 @@ fn rate_over_time<'a>(measurements: &[Labelled<'_>]) -> Panel<'a> {
         [Some(answers), has_failures.then_some(failures)].into_iter().flatten()
     });
     Panel {
-        title: "Answers over time",
-        x_label: "seconds, answers by when they came",
+        title: "Responses over time",
+        x_label: "seconds, responses by arrival time",
         y_label: "requests per second",
         logarithmic: false,
         series: series.collect(),

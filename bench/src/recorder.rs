@@ -184,7 +184,7 @@ fn nanos(duration: Duration) -> u64 {
 
 fn histogram(digits: u8) -> Histogram<u64> {
     Histogram::new_with_bounds(1_000, LATENCY_NANOS_MAX, digits)
-        .unwrap_or_else(|_| unreachable!("the bounds and digits are constants within what it takes"))
+        .unwrap_or_else(|_| unreachable!("the histogram's bounds and precision are valid constants"))
 }
 
 fn merge_latencies(into: &mut Histogram<u64>, from: &Histogram<u64>) {

@@ -307,7 +307,7 @@ impl TestCluster {
             for index in &running {
                 let status = cluster.status_of(*index).await?;
                 if status.leader_id == 0 || leader.is_some_and(|leader| leader != status.leader_id) {
-                    bail!("{} says that {} leads", cluster.nodes[*index].spec().name, status.leader_id);
+                    bail!("{} reports that {} leads", cluster.nodes[*index].spec().name, status.leader_id);
                 }
                 leader = Some(status.leader_id);
             }
@@ -339,7 +339,7 @@ impl TestCluster {
         let cluster = &*self;
         let voters = running.len() - usize::from(running.len().is_multiple_of(2));
         let learners = running.len() - voters;
-        wait::until("all nodes to be members and level", limit, || async {
+        wait::until("all nodes to be members and up to date", limit, || async {
             let mut last_index = 0;
             let mut statuses = Vec::new();
             for index in &running {

@@ -52,7 +52,7 @@ pub fn read(folder: &Path) -> Result<Vec<Digit>> {
     let bytes = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
     if bytes.is_empty() || bytes.len() % RECORD_BYTES != 0 {
         bail!(
-            "{} has {} bytes, which is no number of {RECORD_BYTES}-byte records",
+            "{} has {} bytes, which is not a multiple of {RECORD_BYTES}-byte records",
             path.display(),
             bytes.len()
         );
@@ -92,7 +92,7 @@ impl DigitPrediction {
             .outputs
             .iter()
             .position(|output| output.name == "output_label")
-            .context("the answer has no output_label")?;
+            .context("the response has no output_label")?;
         let label = match response.raw_output_contents.get(position) {
             Some(raw) => {
                 i64::from_le_bytes(raw.as_ref().try_into().context("output_label is not one INT64")?)
@@ -106,7 +106,9 @@ impl DigitPrediction {
         Ok(Self {
             label,
             version: parameter(response, "starling_version")?,
-            epoch: parameter(response, "starling_epoch")?.parse().context("starling_epoch is no number")?,
+            epoch: parameter(response, "starling_epoch")?
+                .parse()
+                .context("starling_epoch is not a number")?,
             node: parameter(response, "starling_node")?,
             decision: parameter(response, "starling_decision")?,
             rollout: parameter(response, "starling_rollout").unwrap_or_default(),
@@ -117,7 +119,7 @@ impl DigitPrediction {
 
 fn parameter(response: &ModelInferResponse, name: &str) -> Result<String> {
     let choice = response.parameters.get(name).and_then(|parameter| parameter.parameter_choice.as_ref());
-    match choice.with_context(|| format!("the answer has no parameter {name}"))? {
+    match choice.with_context(|| format!("the response has no parameter {name}"))? {
         ParameterChoice::StringParam(text) => Ok(text.clone()),
         ParameterChoice::Int64Param(number) => Ok(number.to_string()),
         ParameterChoice::Uint64Param(number) => Ok(number.to_string()),

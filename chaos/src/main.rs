@@ -20,8 +20,8 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// Breaks real Starling clusters on purpose and reports what happened.
 ///
-/// The binary under test is STARLING_BIN or the one beside this program; ONNX
-/// Runtime is ORT_DYLIB_PATH or what deploy/fetch-onnxruntime.sh has fetched.
+/// The binary under test is STARLING_BIN or the one next to this program; ONNX Runtime is ORT_DYLIB_PATH or
+/// what deploy/fetch-onnxruntime.sh has fetched.
 #[derive(Debug, Parser)]
 #[command(name = "starling-chaos", version)]
 struct Arguments {
@@ -36,7 +36,7 @@ enum ChaosCommand {
     /// Exits with 0 if every check passed, 1 if one failed, 2 if the run could not be carried out, and 3 if
     /// its faults were too short or too mild for some check.
     Run {
-        /// The same seed and options draw the same faults
+        /// The same seed and options give the same faults
         #[arg(long, default_value_t = 1)]
         seed: u64,
         /// Folder for the schedule, the history, the logs and report.html
@@ -65,7 +65,7 @@ enum ChaosCommand {
 
 #[derive(Debug, Subcommand)]
 enum Scenario {
-    /// Three nodes, two versions of a real model, and a bad day, under traffic.
+    /// Run three nodes with two versions of a real model through several failures, under traffic.
     Demo {
         /// Let the cluster run on afterwards, and print what to try next.
         #[arg(long)]
@@ -73,9 +73,9 @@ enum Scenario {
     },
     /// All five strategies on real models with real labels, the leader killed in each.
     Rollouts,
-    /// A model that fails, a leader that is killed meanwhile, and the list of what people were told.
+    /// Let a model fail, kill the leader meanwhile, and list the notifications that were sent.
     ///
-    /// ALERTMANAGER names one, which is told as well.
+    /// If ALERTMANAGER names an Alertmanager binary, that is notified as well.
     Alerts,
     /// A job scores files while processes, nodes and leaders die.
     Jobs {
@@ -84,12 +84,12 @@ enum Scenario {
         seed: u64,
     },
     #[cfg(feature = "streams")]
-    /// A stream answers messages of a real Kafka broker while that, processes, nodes and leaders die.
+    /// A stream scores messages from a real Kafka broker while the broker, processes, nodes and leaders die.
     Streams {
         /// Chooses the faults and their times.
         #[arg(long, default_value_t = 1)]
         seed: u64,
-        /// How many of the seven kinds of bad days.
+        /// How many of the seven kinds of faults to cause.
         #[arg(long, default_value_t = 7)]
         faults: usize,
     },
@@ -105,7 +105,7 @@ enum Scenario {
     KillAll,
     /// SIGSTOP to the leader.
     PauseLeader,
-    /// The leader is cut off from the other two under traffic.
+    /// The leader is partitioned from the other two under traffic.
     Partition,
     /// SIGTERM and a new start, one node after the other, under traffic.
     RollingRestart,
@@ -117,7 +117,7 @@ enum Scenario {
         #[arg(long, default_value_t = 1)]
         seed: u64,
     },
-    /// Three nodes of an older build are brought to the one under test, one by one, under traffic.
+    /// Upgrade three nodes from an older build to the one under test, one by one, under traffic.
     Upgrade {
         /// The older binary.
         #[arg(long, value_name = "BINARY")]

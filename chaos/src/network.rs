@@ -74,7 +74,7 @@ impl Network {
     /// Starts a proxy at `advertised` for a node that listens at `real`.
     pub async fn start_proxy(&self, node: usize, advertised: SocketAddr, real: SocketAddr) -> Result<()> {
         let listener =
-            TcpListener::bind(advertised).await.with_context(|| format!("cannot stand at {advertised}"))?;
+            TcpListener::bind(advertised).await.with_context(|| format!("cannot listen at {advertised}"))?;
         let directory = Arc::clone(&self.directory);
         let strangers = Arc::clone(&self.strangers);
         let proxy = Proxy { node, advertised, real, rules: self.rules.subscribe(), directory, strangers };

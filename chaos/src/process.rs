@@ -290,7 +290,7 @@ pub async fn run_to_end(site: &TestPaths, args: &[&str], limit: Duration) -> Res
 pub async fn closed(address: SocketAddr, limit: Duration) -> Result<()> {
     wait::until(&format!("{address} to be closed"), limit, || async move {
         match tokio::net::TcpStream::connect(address).await {
-            Ok(_) => bail!("somebody still listens at {address}"),
+            Ok(_) => bail!("a process still listens at {address}"),
             Err(_) => Ok(()),
         }
     })
@@ -314,7 +314,7 @@ fn read_ready_file(path: &Path) -> Result<Option<ReadyFile>> {
     };
     // The node writes the file atomically, so half a file would be a defect.
     let file = serde_json::from_slice(&text)
-        .with_context(|| format!("{} is not what it should be", path.display()))?;
+        .with_context(|| format!("{} has an unexpected format", path.display()))?;
     Ok(Some(file))
 }
 

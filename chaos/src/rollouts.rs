@@ -82,7 +82,7 @@ pub async fn starling_exit(cluster: &mut TestCluster, words: &[&str]) -> Result<
 }
 
 pub async fn apply(cluster: &mut TestCluster, manifest: &Path) -> Result<String> {
-    let manifest = manifest.to_str().context("a path that is no text")?;
+    let manifest = manifest.to_str().context("a path is not valid UTF-8")?;
     starling(cluster, &["apply", "-f", manifest]).await
 }
 

@@ -62,7 +62,7 @@ impl ClientCredentials {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Self::default()),
             text => text.with_context(|| format!("cannot read {}", path.display()))?,
         };
-        let damaged = || format!("{} is damaged; run `starling login` again", path.display());
+        let damaged = || format!("{} is corrupt; run `starling login` again", path.display());
         let login: Login = serde_json::from_str(&text).with_context(damaged)?;
         let nodes = std::fs::read_to_string(config.join("starling/nodes.json")).unwrap_or_default();
         if !is_valid_for(&login.server, &serde_json::from_str(&nodes).unwrap_or_default(), server) {

@@ -71,7 +71,7 @@ struct RunArgs {
     /// Also write the report as an HTML page
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
-    /// The same seed draws the same operations
+    /// The same seed gives the same operations
     #[arg(long, default_value_t = 1)]
     seed: u64,
 }

@@ -58,9 +58,7 @@ impl fmt::Display for StreamVerdict {
 
 /// Reads a file with one JSON object on each line.
 pub fn read(file: impl BufRead) -> anyhow::Result<Vec<StreamEvent>> {
-    file.lines()
-        .map(|line| serde_json::from_str(&line?).context("a line that is none of a history"))
-        .collect()
+    file.lines().map(|line| serde_json::from_str(&line?).context("a line is not part of a history")).collect()
 }
 
 pub fn check(history: &[StreamEvent]) -> StreamVerdict {

@@ -339,7 +339,11 @@ impl Inference {
         tokio::time::sleep(LEAVING_IS_HEARD.min(timeout / 2)).await;
         inner.admission.close();
         if !inner.admission.wait_until_empty(deadline.saturating_duration_since(Instant::now())).await {
-            tracing::warn!(in_flight = self.in_flight(), ?timeout, "requests are cut off by the shutdown");
+            tracing::warn!(
+                in_flight = self.in_flight(),
+                ?timeout,
+                "the shutdown aborts requests that are still in progress"
+            );
         }
         // It gets some time even if requests have used it all.
         inner.reports.report_last(timeout / 2).await;

@@ -315,7 +315,7 @@ impl PendingLogEntry<'_> {
             return Ok(());
         }
         Err(InferError::Unavailable(format!(
-            "the answer is held back, because this model's predictions must be recorded and this one cannot be: {reason}"
+            "the response is withheld, because this model's predictions must be recorded and this one cannot be: {reason}"
         )))
     }
 

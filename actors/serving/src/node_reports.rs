@@ -175,7 +175,7 @@ impl NodeReports {
             () = Arc::clone(self).keep_copies() => false,
         };
         if !is_confirmed {
-            tracing::warn!(%reason, "the cluster has not confirmed the last counts of this node; gates and alerts may lack them");
+            tracing::warn!(%reason, "the cluster has not confirmed the last counts of this node; gates and alerts may not include them");
         }
         self.save_counts(true).await;
     }

@@ -54,7 +54,7 @@ fn class(model: &str, settings: &VersionSettings, asked: u64) -> Result<u32, Inf
         Ok(0) => Ok(settings.default_priority_level.min(levels)),
         Ok(class) if class <= levels => Ok(class),
         _ => Err(InferError::InvalidArgument(format!(
-            "parameter 'priority' is {asked}, but model '{model}' has {levels} priority levels: 1 is the most urgent, 0 stands for the default"
+            "parameter 'priority' is {asked}, but model '{model}' has {levels} priority levels: 1 is the most urgent, 0 means the default"
         ))),
     }
 }
@@ -64,7 +64,7 @@ fn whole_number(key: &str, parameter: &InferParameter) -> Result<u64, InferError
     let number = parameter.as_unsigned();
     number.ok_or_else(|| {
         let unit = if key == "timeout" { " of microseconds" } else { "" };
-        InferError::InvalidArgument(format!("parameter '{key}' must be a whole number{unit}, 0 or more"))
+        InferError::InvalidArgument(format!("parameter '{key}' must be an integer{unit}, 0 or more"))
     })
 }
 
@@ -107,7 +107,7 @@ mod tests {
         let refused = read(&three_classes(), "priority", ParameterChoice::Uint64Param(4)).unwrap_err();
         assert_eq!(
             refused.to_string(),
-            "parameter 'priority' is 4, but model 'm' has 3 priority levels: 1 is the most urgent, 0 stands for the default"
+            "parameter 'priority' is 4, but model 'm' has 3 priority levels: 1 is the most urgent, 0 means the default"
         );
         assert!(read(&three_classes(), "priority", ParameterChoice::Uint64Param(u64::MAX)).is_err());
     }

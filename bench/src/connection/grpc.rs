@@ -127,7 +127,8 @@ async fn exchange(sender: SendRequest<Bytes>, request: &PreparedRequest) -> Resu
         body.flow_control().release_capacity(data.len()).map_err(trouble)?;
     }
     let trailers = body.trailers().await.map_err(trouble)?.unwrap_or_default();
-    let missing = || CallError { code: ErrorCode::Grpc(2), message: "the answer has no grpc-status".into() };
+    let missing =
+        || CallError { code: ErrorCode::Grpc(2), message: "the response has no grpc-status".into() };
     status_in(&trailers).unwrap_or_else(|| Err(missing())).map_err(Failure::Failed)
 }
 

@@ -137,10 +137,11 @@ fn json_data(datatype: &str, raw: &[u8]) -> Result<Vec<Value>, String> {
 fn texts(mut raw: &[u8]) -> Result<Vec<Value>, String> {
     let mut texts = Vec::new();
     while !raw.is_empty() {
-        let cut = || "a BYTES tensor is cut short".to_owned();
+        let cut = || "a BYTES tensor is truncated".to_owned();
         let (length, rest) = raw.split_first_chunk::<4>().ok_or_else(cut)?;
         let (text, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize).ok_or_else(cut)?;
-        let text = std::str::from_utf8(text).map_err(|_| "bytes that are no UTF-8 have no JSON form")?;
+        let text =
+            std::str::from_utf8(text).map_err(|_| "bytes that are not UTF-8 cannot be sent as JSON")?;
         texts.push(json!(text));
         raw = rest;
     }

@@ -20,7 +20,7 @@ const BROKER: usize = usize::MAX;
 pub enum Extra {
     /// A batch job scores 96,000 rows
     Jobs,
-    /// A stream answers the messages of a real Kafka broker, which needs Java and Maven
+    /// A stream scores the messages of a real Kafka broker, which needs Java and Maven
     #[cfg(feature = "streams")]
     Streams,
 }

@@ -17,7 +17,7 @@ struct Input {
 
 pub(super) fn request_of(sample: &str) -> Result<ModelInferRequest> {
     let mut sample: Value =
-        serde_json::from_str(sample).context("`starling model golden` printed no JSON")?;
+        serde_json::from_str(sample).context("`starling model golden` did not print JSON")?;
     let inputs = sample.pointer_mut("/request/inputs").map(Value::take).unwrap_or_default();
     let mut request = ModelInferRequest::default();
     for Input { name, datatype, shape, data } in serde_json::from_value::<Vec<Input>>(inputs)? {

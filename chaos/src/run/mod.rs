@@ -42,10 +42,10 @@ pub struct Options {
     /// Planned length of the run, such as 90s or 2m. A cluster that is slow to heal makes it longer
     #[arg(long = "for", value_name = "DURATION", default_value = "2m", value_parser = duration::parse)]
     pub duration: Duration,
-    /// The faults to draw from, comma-separated. Default: all
+    /// The faults to choose from, comma-separated. Default: all
     #[arg(long, value_enum, value_delimiter = ',')]
     pub faults: Vec<FaultKind>,
-    /// Aim every fault at this node alone. Default: drawn for each fault, most often the leader
+    /// Aim every fault at this node alone. Default: chosen for each fault, most often the leader
     #[arg(long, value_enum)]
     pub target: Option<FaultTarget>,
     /// TLS between the nodes, and TLS and a token for clients. Default: on for odd seeds

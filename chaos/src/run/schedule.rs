@@ -38,7 +38,7 @@ pub enum FaultKind {
     ScaleOut,
     /// Three nodes get SIGTERM and stay away, together or one by one
     ScaleIn,
-    /// One node is cut off
+    /// One node is partitioned
     Isolation,
     /// The cluster is split in two
     Halves,
@@ -50,9 +50,9 @@ pub enum FaultKind {
     BrokenLink,
     /// The bytes to or from one node are lost
     OneWay,
-    /// Nobody can dial one node, but its own connections work
+    /// Connections to one node fail, but its outgoing connections work
     ClosedPort,
-    /// One node is cut off again and again
+    /// One node is partitioned again and again
     Flapping,
     /// A round trip between nodes takes 100 ms
     Delay,

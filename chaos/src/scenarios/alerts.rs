@@ -64,26 +64,30 @@ pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
     let well = Load::start(&cluster.targets(), vec![Digit::black()], GENTLE, "well");
     answers_more(&well, 100).await?;
     well.stop().await?;
-    ensure!(oncall.received().is_empty(), "nothing was wrong, and people were told: {:?}", oncall.received());
+    ensure!(
+        oncall.received().is_empty(),
+        "nothing was wrong, and notifications were sent: {:?}",
+        oncall.received()
+    );
 
     let ill = Load::start(&cluster.targets(), digits::read(&site.models)?, GENTLE, "ill");
     state(&mut cluster, "pending", FIRES_WITHIN).await?;
     let started = Instant::now();
     let first = kill_the_leader(&mut cluster).await?;
-    wait::until("people to be told", FIRES_WITHIN, || async {
+    wait::until("the notification that the alert fires", FIRES_WITHIN, || async {
         ensure!(!oncall.received().is_empty() && !people.received().is_empty(), "nobody was");
         Ok(())
     })
     .await?;
     report.info(
-        "from pending to the first word, over a killed leader",
+        "from pending to the first notification, with the leader killed",
         format!("{:.1} s", started.elapsed().as_secs_f64()),
     );
     back(&mut cluster, first).await?;
     let second = kill_the_leader(&mut cluster).await?;
     tokio::time::sleep(WATCHED).await;
     report.check(
-        "told by the leader after that",
+        "notifications from the next leader",
         oncall.received().len().saturating_sub(1).to_string(),
         oncall.received().len() == 1,
     );
@@ -91,7 +95,7 @@ pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
     ill.stop().await?;
 
     let well = Load::start(&cluster.targets(), vec![Digit::black()], GENTLE, "well again");
-    wait::until("people to be told of the end", OVER_WITHIN, || async {
+    wait::until("the notification that the alert is resolved", OVER_WITHIN, || async {
         let is_over = |told: Vec<Value>| told.len() > 1;
         ensure!(is_over(oncall.received()) && is_over(people.received()), "nobody was");
         Ok(())
@@ -102,16 +106,20 @@ pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
 
     let word = |said: &Value, field: &str| said[field].as_str().unwrap_or_default().to_owned();
     for said in oncall.received() {
-        report.info("told to contact oncall", word(&said, "text").lines().next().unwrap_or_default());
+        report.info("sent to contact oncall", word(&said, "text").lines().next().unwrap_or_default());
     }
     for said in people.received() {
         let labels = &said["alerts"][0]["labels"];
         let about = format!("{} of {}", word(labels, "alertname"), word(labels, "model"));
-        report.info("told by the Alertmanager", format!("{}: {about}", word(&said, "status")));
+        report.info("sent by the Alertmanager", format!("{}: {about}", word(&said, "status")));
     }
     let of_oncall: Vec<String> = oncall.received().iter().map(|said| word(said, "event")).collect();
     let of_people: Vec<String> = people.received().iter().map(|said| word(said, "status")).collect();
-    report.check("oncall is told once of each", of_oncall.join(", "), of_oncall == ["fires", "isOver"]);
+    report.check(
+        "oncall gets each notification once",
+        of_oncall.join(", "),
+        of_oncall == ["fires", "isOver"],
+    );
     report.check("and so does the Alertmanager", of_people.join(", "), of_people == ["firing", "resolved"]);
     Ok(report)
 }

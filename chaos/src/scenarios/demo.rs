@@ -116,7 +116,7 @@ async fn drain_and_undrain(
         Ok(node.clone())
     })
     .await?;
-    report.check("a drained node keeps its seat", drained_now.role.clone(), drained_now.role == "voter");
+    report.check("a drained node stays a member", drained_now.role.clone(), drained_now.role == "voter");
     cluster.settled(SETTLE_LIMIT).await?;
     cluster.leader(FAILOVER_LIMIT).await
 }
@@ -163,7 +163,7 @@ async fn restart_one_by_one(cluster: &mut TestCluster, load: &Load, report: &mut
         }
         let ended = cluster.node(index).ended(STOP_LIMIT).await?;
         let name = cluster.names()[index].clone();
-        report.check(format!("{name} ends well on SIGTERM"), ended.to_string(), ended.success());
+        report.check(format!("{name} exits cleanly on SIGTERM"), ended.to_string(), ended.success());
         cluster.restart(index).await?;
         cluster.settled(SETTLE_LIMIT).await?;
         cluster.version_ready(MODEL, "v2", 3, SETTLE_LIMIT).await?;

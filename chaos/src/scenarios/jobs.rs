@@ -50,7 +50,7 @@ pub async fn run(site: &TestPaths, seed: u64) -> Result<ChaosReport> {
         if progress(&mut cluster).await?.0 == "done" {
             break;
         }
-        tracing::info!(?fault, "a bad day");
+        tracing::info!(?fault, "fault");
         inject(&mut cluster, fault, &mut random).await?;
         done.push(format!("{fault:?}"));
         runs.extend(request_everywhere(&cluster).await?);
@@ -204,7 +204,7 @@ fn answers(folder: &Path) -> Result<BTreeMap<u64, u64>> {
 /// The state of the job, and the number of parts whose output is written.
 async fn progress(cluster: &mut TestCluster) -> Result<(String, usize)> {
     let shown = starling(cluster, &["get", "jobs", "lake", "-o", "json", "--stale"]).await?;
-    let shown: Value = serde_json::from_str(&shown).context("the answer is no JSON")?;
+    let shown: Value = serde_json::from_str(&shown).context("the response is not JSON")?;
     let details = shown["status"]["details"].as_array().into_iter().flatten();
     let done = details.filter(|detail| detail.get("pieces").is_some()).count();
     Ok((shown["status"]["state"].as_str().unwrap_or_default().to_owned(), done))

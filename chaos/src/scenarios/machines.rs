@@ -49,7 +49,7 @@ pub async fn run(site: &TestPaths, seed: u64) -> Result<ChaosReport> {
         let healed = strike(&mut cluster, fault, &mut writes, &mut random).await;
         let said = healed
             .as_ref()
-            .map_or_else(|error| format!("{error:#}"), |()| "the cluster is whole again".into());
+            .map_or_else(|error| format!("{error:#}"), |()| "the cluster has recovered".into());
         report.check(format!("{fault:?}"), said, healed.is_ok());
         if healed.is_err() {
             return Ok(report);
@@ -126,7 +126,7 @@ async fn strike(
             let join: Vec<String> = others.map(|node| cluster.nodes()[node].peer().to_string()).collect();
             let ports = cluster.free_ports(any)?;
             let copy = cluster.add_copy(spec, ports, &join.join(",")).await?;
-            let ended = wait::until("one of two with one identity to end", SETTLE_LIMIT, || {
+            let ended = wait::until("one of two nodes with the same identity to exit", SETTLE_LIMIT, || {
                 let ended = [any, copy].into_iter().find(|node| !cluster.node(*node).is_running());
                 async move { ended.context("both run") }
             });

@@ -38,15 +38,15 @@ pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
     let new_leader = admin.status().await?.leader_id;
     report.check("the majority has a leader of its own", new_leader.to_string(), new_leader != cut_off);
 
-    wait::until("the minority to say that it has no quorum", FAILOVER_LIMIT, || async {
+    wait::until("the minority to report that it has no quorum", FAILOVER_LIMIT, || async {
         match cluster.status_of(alone).await? {
-            status if status.quorum => bail!("it says that it has one"),
+            status if status.quorum => bail!("it reports a quorum"),
             status if status.problem.is_empty() => bail!("it names no problem"),
             status => Ok(status),
         }
     })
     .await
-    .map(|status| report.check("the minority says so", status.problem, true))?;
+    .map(|status| report.check("the minority reports it", status.problem, true))?;
 
     let refusal = cluster.admin_of(alone)?.try_set_route(MODEL, "v2", REFUSAL_LIMIT).await;
     let refusal = match refusal {

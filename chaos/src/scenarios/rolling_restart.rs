@@ -15,9 +15,9 @@ pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
     load.phase("rolling restart");
     for index in 0..3 {
         let status = cluster.node(index).terminate(STOP_LIMIT).await?;
-        report.check(format!("node {} ends well", index + 1), status.to_string(), status.success());
+        report.check(format!("node {} exits cleanly", index + 1), status.to_string(), status.success());
         let kept = cluster.status_of((index + 1) % 3).await?.voters;
-        report.check(format!("node {} keeps its seat", index + 1), format!("{kept:?}"), kept == voters);
+        report.check(format!("node {} stays a member", index + 1), format!("{kept:?}"), kept == voters);
         answers_more(&load, 50).await?;
         cluster.restart(index).await?;
         cluster.settled(SETTLE_LIMIT).await?;

@@ -131,7 +131,7 @@ pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
 
     println!("Stopping the traffic and comparing the nodes' states");
     let ledger = load.stop().await?;
-    let told = telling.await.context("the teller of rewards has panicked")??;
+    let told = telling.await.context("the sender of rewards has panicked")??;
     report.check("rewards accepted", told.to_string(), told > 0);
     let killed: Vec<(&str, usize)> =
         outcomes.iter().map(|outcome| (outcome.play.strategy, outcome.killed)).collect();

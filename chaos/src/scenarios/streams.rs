@@ -42,7 +42,7 @@ pub async fn run(site: &TestPaths, seed: u64, faults: usize) -> Result<ChaosRepo
     days.truncate(faults);
     for day in &days {
         tokio::time::sleep(Duration::from_millis(random.random_range(2_000..8_000))).await;
-        tracing::info!(?day, "a bad day");
+        tracing::info!(?day, "fault");
         match day {
             Some(fault) => inject(&mut cluster, *fault, &mut random).await?,
             None => {
@@ -142,7 +142,7 @@ impl TestStream {
         ];
         keys.iter_mut().for_each(|keys| keys.sort_unstable());
         report.check(
-            "deletions that went on",
+            "deletions passed on",
             format!("{} of {}", keys[1].len(), keys[0].len()),
             keys[0] == keys[1],
         );
@@ -180,7 +180,7 @@ fn message(number: u64) -> Option<String> {
 }
 
 fn id(value: &[u8]) -> Result<u64> {
-    let value: Value = serde_json::from_slice(value).context("a message that is no JSON")?;
+    let value: Value = serde_json::from_slice(value).context("a message that is not JSON")?;
     value["id"].as_u64().context("a message without its number")
 }
 

@@ -23,7 +23,7 @@ pub async fn run(site: &TestPaths, older: &Path) -> Result<ChaosReport> {
     for index in 0..3 {
         let label = format!("during-{}", index + 1);
         let status = cluster.node(index).terminate(STOP_LIMIT).await?;
-        report.check(format!("node {} ends well", index + 1), status.to_string(), status.success());
+        report.check(format!("node {} exits cleanly", index + 1), status.to_string(), status.success());
         // Nodes of both builds decide this write, and the restarted node reads it from the log.
         cluster.admin()?.push(MODEL, &label, &site.digits_v1()).await?;
         cluster.upgrade(site);

@@ -174,7 +174,7 @@ async fn a_node_that_is_cut_off_does_as_each_fence_says_and_then_follows() -> Re
     assert_eq!(stable, ["v1".to_owned()].into());
     let refused = ask(&mut client, &image_of(&cluster, "refusing")?).await.expect_err("it is cut off");
     assert_eq!(refused.code(), Code::Unavailable);
-    assert!(refused.message().starts_with("this node has not heard from the cluster for "), "{refused}");
+    assert!(refused.message().starts_with("this node has had no contact with the cluster for "), "{refused}");
     assert_eq!(refused.metadata().get("grpc-retry-pushback-ms").context("advice")?, "1000");
     let events = admin.events(1).await?;
     let activated = events.iter().rfind(|event| event.kind == "RouteActivated");

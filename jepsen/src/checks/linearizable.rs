@@ -273,7 +273,7 @@ fn check_unchanged(
         if !was_in_force && !unanswered.iter().any(may_have_set) {
             return violation(
                 operation.called_ns,
-                format!("the route was wrongly said to have the value {value}"),
+                format!("the route was wrongly reported to have the value {value}"),
             );
         }
     }

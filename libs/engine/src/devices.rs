@@ -21,7 +21,7 @@ pub enum Device {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("'{0}' is no device; write cpu, cuda:NUMBER or tensorrt:NUMBER")]
+#[error("'{0}' is not a device; write cpu, cuda:NUMBER or tensorrt:NUMBER")]
 pub struct NotADevice(String);
 
 /// The node has no device of the kind that the version requires.
@@ -167,7 +167,7 @@ mod tests {
             let error = text.parse::<Device>().unwrap_err();
             assert_eq!(
                 error.to_string(),
-                format!("'{text}' is no device; write cpu, cuda:NUMBER or tensorrt:NUMBER")
+                format!("'{text}' is not a device; write cpu, cuda:NUMBER or tensorrt:NUMBER")
             );
         }
     }

@@ -415,8 +415,11 @@ impl LocalModel {
             let of_parts: Vec<&OutputColumn> = answers.iter().filter_map(|part| part.get(output)).collect();
             OutputColumn::join_rows(&of_parts)
         });
-        let differ =
-            || InferError::Internal("the answers to parts of the table have other shapes".to_owned());
+        let differ = || {
+            InferError::Internal(
+                "the outputs for different parts of the table have different shapes".to_owned(),
+            )
+        };
         joined.collect::<Option<_>>().ok_or_else(differ)
     }
 

@@ -230,7 +230,7 @@ impl MappedOutput {
         });
         let column = column_of(data_type, shape, values).ok_or_else(|| {
             format!(
-                "'{from}' has a value that is no {}; `outputs` can give it another type",
+                "'{from}' has a value that is not a valid {}; `outputs` can give it another type",
                 data_type.name()
             )
         })?;
@@ -294,7 +294,7 @@ mod tests {
         assert_eq!(mapped(json!({ "from": "p[yes]", "type": "INT64" })).ok(), whole);
         for (written, expected) in [
             (json!("p[maybe]"), "outputs.new: 'p' has no class 'maybe'; its classes are no, yes"),
-            (json!({ "from": "p[1]", "type": "INT64" }), "has a value that is no INT64"),
+            (json!({ "from": "p[1]", "type": "INT64" }), "has a value that is not a valid INT64"),
             (json!("p[0]"), "counted from 1"),
             (json!("p[3]"), "has no element 3"),
             (json!("q"), "has no output 'q'; it has p"),

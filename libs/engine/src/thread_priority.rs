@@ -76,7 +76,7 @@ async fn on_its_own_thread<T: Send + 'static>(
     let on_its_own_thread = move || {
         let giving_way = move || {
             if let Err(error) = priority.apply() {
-                tracing::warn!(%error, "work beside requests cannot give way to them");
+                tracing::warn!(%error, "cannot lower the priority of background work");
             }
             work()
         };

@@ -144,10 +144,12 @@ impl Explaining {
                 return Err("the model declares no factors; add `explanations` to its manifest".to_owned());
             }
         };
-        let version = version.ok_or("the version was unloaded here; ask again")?;
+        let version = version.ok_or("the version was unloaded here; try again")?;
         let rows = request.inputs.first().and_then(|input| input.shape.first()).copied().unwrap_or(1);
         if version.signature.batchable && rows > ROWS_MAX {
-            return Err(format!("{rows} rows are too many to explain at once; at most {ROWS_MAX} are"));
+            return Err(format!(
+                "{rows} rows are too many to explain at once; at most {ROWS_MAX} are allowed"
+            ));
         }
         let explainer = match tokio::time::timeout_at(until.into(), basis.explainer(&version)).await {
             Ok(explainer) => explainer?,
@@ -184,7 +186,7 @@ fn wanted(parameters: &ParameterMap) -> Result<usize, InferError> {
         Some(ParameterChoice::Uint64Param(number)) => usize::try_from(*number).ok(),
         _ => None,
     };
-    let odd = || "parameter 'factors' must be a whole number, 0 or more, or true".to_owned();
+    let odd = || "parameter 'factors' must be an integer, 0 or more, or true".to_owned();
     number.ok_or_else(|| InferError::InvalidArgument(odd()))
 }
 
@@ -212,7 +214,7 @@ mod tests {
         for odd in [ParameterChoice::Int64Param(-1), ParameterChoice::StringParam("gold".to_owned())] {
             assert_eq!(
                 begun(declared, odd.clone()).unwrap_err().to_string(),
-                "parameter 'factors' must be a whole number, 0 or more, or true"
+                "parameter 'factors' must be an integer, 0 or more, or true"
             );
             assert_eq!(begun(other, odd).unwrap(), None);
         }

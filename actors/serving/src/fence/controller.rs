@@ -79,7 +79,7 @@ async fn propose(consensus: &Consensus, command: FenceCommand) -> bool {
     let command = Command::Route(RouteCommand::Fence(command));
     let proposed = consensus.propose(&principal, request_id, command, PROPOSE_TIMEOUT).await;
     if let Err(error) = &proposed {
-        tracing::warn!(%error, "a step behind a fence was not recorded; it is decided anew");
+        tracing::warn!(%error, "a step behind a fence was not recorded; it is planned again");
         tokio::time::sleep(LOOK_AGAIN).await;
     }
     proposed.is_ok()

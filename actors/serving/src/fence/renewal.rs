@@ -120,7 +120,7 @@ impl LeaseManager {
             let asked_at = Instant::now();
             let renewed = self.renew(routed_index, &news, asked_at).await;
             if let Err(reason) = &renewed {
-                tracing::debug!(%reason, "no lease was had");
+                tracing::debug!(%reason, "this node could not get a lease");
             }
             self.lease.send_modify(|lease| *lease = lease.after(asked_at, renewed.is_ok()));
             let wait = if renewed.is_ok() { RENEW_EVERY } else { RETRY_AFTER };
@@ -156,7 +156,7 @@ impl LeaseManager {
     }
 
     async fn renew(&self, routed_index: u64, news: &UrgentFacts, asked_at: Instant) -> Result<(), String> {
-        let leader = news.leader.ok_or("no leader is heard of")?;
+        let leader = news.leader.ok_or("no leader is known")?;
         let obstacles = news.obstacles.iter();
         let request = RenewLeaseRequest {
             node_id: self.parts.consensus.node_id().get(),

@@ -445,7 +445,7 @@ fn wanted<'a>(
             wanted.extend(sent.map(|sent| Wanted { binding, place, data_type, shape, sent: Some(sent) }));
         } else {
             return Err(InferError::InvalidArgument(format!(
-                "input '{name}' of model '{}' comes from lookup '{}', so a request must not have it; send '{}' in its place, or set `override: true` for the input",
+                "input '{name}' of model '{}' comes from lookup '{}', so a request must not have it; send '{}' instead, or set `override: true` for the input",
                 routed.model.model.name,
                 lookup.name,
                 lookup.key_fields.join("', '")

@@ -63,7 +63,7 @@ fn values(request: &ModelInferRequest, field: &str, form: Form) -> Result<Vec<St
     if places.next().is_some() {
         return Err(format!("the request has the field '{field}' twice"));
     }
-    let kinds = if form == Form::Json { "one value" } else { "one string or one whole number" };
+    let kinds = if form == Form::Json { "one value" } else { "one string or one integer" };
     let invalid = || format!("the field '{field}' must have {kinds} in each row");
     let tensor = message_tensors::input(request, place);
     let rows = match tensor.shape {

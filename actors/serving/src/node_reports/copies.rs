@@ -162,7 +162,7 @@ impl NodeReports {
                     }
                 }
                 Err(status) => {
-                    tracing::debug!(%node, reason = status.message(), "a voter did not get the counts");
+                    tracing::debug!(%node, reason = status.message(), "a voter did not receive the traffic counts");
                     sleep(COPY_AGAIN).await;
                 }
             }

@@ -24,7 +24,7 @@ impl NodeReports {
     pub(crate) async fn save_history(self: &Arc<Self>) {
         let reports = Arc::clone(self);
         if let Err(error) = tokio::task::spawn_blocking(move || reports.traffic.history.save()).await {
-            tracing::error!(%error, "the file of plots was not written");
+            tracing::error!(%error, "cannot write the traffic history");
         }
     }
 
@@ -47,7 +47,7 @@ impl NodeReports {
             match answer {
                 Ok(pieces) => heard.push(pieces),
                 Err(reason) => {
-                    tracing::debug!(node = %node_id, %reason, "plots lack what a node counted");
+                    tracing::debug!(node = %node_id, %reason, "cannot fetch a node's traffic history, so plots are incomplete");
                     missing.push(node_id);
                 }
             }
@@ -60,7 +60,7 @@ impl NodeReports {
             return Ok(self.traffic.history.answer(request));
         }
         if !self.peers.live().borrow().contains_key(&node_id) {
-            return Err("nobody hears it".to_owned());
+            return Err("the node is unreachable".to_owned());
         }
         let channel = self.peers.channel(node_id).map_err(|error| error.to_string())?;
         let mut client = PeerInferenceClient::new(channel).max_decoding_message_size(REPORT_BYTES_MAX);
@@ -68,7 +68,7 @@ impl NodeReports {
         let pieces = answer.into_inner().pieces;
         // An earlier release knows nothing of rates, and answers with the machine.
         if request.rates && pieces.iter().any(|piece| piece.machine.is_some()) {
-            Err("its release does not tell rates".to_owned())
+            Err("its release does not report rates".to_owned())
         } else {
             Ok(pieces)
         }

@@ -92,7 +92,7 @@ impl NotifiedMark {
             let written = tokio::task::spawn_blocking(move || write(&file, &progress)).await;
             if let Err(error) = written.unwrap_or_else(|panic| Err(io::Error::other(panic))) {
                 let file = self.file.display();
-                tracing::warn!(%error, %file, "how far webhooks were told is not on disk");
+                tracing::warn!(%error, %file, "cannot save the progress of webhook notifications");
             }
         }
     }

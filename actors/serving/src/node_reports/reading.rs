@@ -108,7 +108,8 @@ impl NodeReports {
     /// Like [`Self::fetch_from_leader`], but the reports may be a second old: one question serves all who look at
     /// this node.
     pub async fn cached(&self, timeout: Duration) -> Result<Arc<Vec<NodeReport>>, InferError> {
-        let late = |_| InferError::Unavailable(format!("others have waited for the leader for {timeout:?}"));
+        let late =
+            |_| InferError::Unavailable(format!("other queries have waited for the leader for {timeout:?}"));
         let mut looked_at = tokio::time::timeout(timeout, self.looked_at.lock()).await.map_err(late)?;
         if let Some((at, reports)) = &*looked_at
             && at.elapsed() < LOOK_LASTS
@@ -157,7 +158,7 @@ impl NodeReports {
             if remaining.is_zero() {
                 return known.ok_or_else(|| {
                     InferError::Unavailable(format!(
-                        "the leader did not say what the cluster served within {timeout:?}: {reason}"
+                        "the leader did not report the cluster's traffic within {timeout:?}: {reason}"
                     ))
                 });
             }

@@ -187,9 +187,9 @@ impl<'a> PlacementView<'a> {
     fn kept_loaded(&self, model: &Model) -> &'static str {
         let Some(route) = self.state.routes.get(model.name.as_str()) else { return "" };
         if route.fence.is_some() {
-            "; the route's fence keeps the live version loaded, so nothing can take its place"
+            "; the route's fence keeps the live version loaded, so nothing can replace it"
         } else if !route.rules.is_empty() || !route.shadows.is_empty() {
-            "; versions that a rule or a shadow names stay loaded, so nothing can take their place"
+            "; versions that a rule or a shadow names stay loaded, so nothing can replace them"
         } else {
             ""
         }

@@ -117,7 +117,7 @@ async fn sound_file(
     match checked.map_err(|panic| format!("checking its file panicked: {panic}"))? {
         Ok(()) => Ok(file),
         Err(damaged @ ArtifactError::Damaged { .. }) => {
-            tracing::error!(model = %key.model, version = %version.label, %damaged, "the file of a version is fetched anew from a peer");
+            tracing::error!(model = %key.model, version = %version.label, %damaged, "the file of a version is fetched again from a peer");
             ensure().await.map_err(|error| error.to_string())
         }
         Err(error) => Err(error.to_string()),

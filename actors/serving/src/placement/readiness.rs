@@ -198,7 +198,7 @@ async fn listen(board: &ReadinessBoard, peers: &Peers, node_id: NodeId, backoff:
             Ok(Ok(Some(message))) => message,
             Ok(Ok(None)) => return "the peer ended it".to_owned(),
             Ok(Err(status)) => return status.to_string(),
-            Err(_) => return format!("silent for {SILENCE_MAX:?}"),
+            Err(_) => return format!("no message for {SILENCE_MAX:?}"),
         };
         if message.node_id != node_id.get() {
             return format!("node {} answers at its address", message.node_id);

@@ -23,7 +23,7 @@ pub fn settle(
         if is_unpacked_in(&file, &place)? {
             return Ok(place);
         }
-        tracing::error!(folder = %place.display(), "files of an unpacked model are damaged; it is unpacked anew");
+        tracing::error!(folder = %place.display(), "files of an unpacked model are corrupt; it is unpacked again");
         std::fs::remove_dir_all(&place).map_err(io)?;
     }
     let size_bytes = file.metadata().map_err(io)?.len();

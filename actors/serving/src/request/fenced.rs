@@ -63,7 +63,7 @@ fn refusal(routed: &Routed, since: Option<Instant>) -> InferError {
     };
     InferError::CutOff {
         text: format!(
-            "this node has not heard from the cluster {since}, and the fence of model '{}' lets no node answer that might go by old weights; ask another node",
+            "this node has had no contact with the cluster {since}, and the fence of model '{}' forbids serving with weights that may be stale; ask another node",
             routed.model.model.name
         ),
         retry_after: RETRY_AFTER,

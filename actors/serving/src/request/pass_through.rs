@@ -53,7 +53,7 @@ impl PassThroughTensors {
                 ))
             };
             if kept.iter().any(|earlier| earlier.name == input.name) {
-                return Err(refuse("came twice".to_owned()));
+                return Err(refuse("was sent twice".to_owned()));
             }
             let tensor = message_tensors::input(request, index);
             let (Some(data_type), Some(raw)) = (tensor.data_type(), tensor.raw) else {

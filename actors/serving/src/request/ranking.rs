@@ -151,7 +151,7 @@ impl Candidates {
         let signature = &version.version.signature;
         let name = &signature.outputs[*output].name;
         let scores = scores_in(response, name, column.unwrap_or(0))
-            .ok_or_else(|| unranked(format!("the response lacks the scores in '{name}'")))?;
+            .ok_or_else(|| unranked(format!("the response is missing the scores in '{name}'")))?;
         if scores.len() != self.rows {
             return Err(unranked(format!("it has {} scores for {} items", scores.len(), self.rows)));
         }

@@ -31,7 +31,7 @@ pub(crate) struct Underived {
 
 impl Underived {
     pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let help = "Calls of remote services with values that logs and shadows lack, by side";
+        let help = "Calls of remote services with values that are missing from logs and shadows, by side";
         let counts = registry.counters("starling_underived_calls_total", &["side"], help)?;
         for side in [REQUEST, RESPONSE] {
             counts.with_label_values(&[side]);

@@ -170,10 +170,10 @@ fn find_ready_version<'a>(
         ))),
         // The reason may have what the model printed.
         Phase::Failed(_) => Err(InferError::Unavailable(format!(
-            "version '{label}' of model '{name}' is not ready: it could not be loaded; `starling get versions {name}` says why"
+            "version '{label}' of model '{name}' is not ready: it could not be loaded; `starling get versions {name}` shows the reason"
         ))),
         Phase::Retired => Err(InferError::Unavailable(format!(
-            "version '{label}' of model '{name}' is not loaded any more: another has taken its place; a route that names it loads it again"
+            "version '{label}' of model '{name}' is not loaded any more: another has replaced it; a route that names it loads it again"
         ))),
     }
 }
@@ -290,7 +290,7 @@ mod tests {
         cluster.failed("digits", third, "operator Foo is unknown");
         let error = refusal(&table_of(&cluster), ask("3", None));
         assert!(
-            matches!(&error, InferError::Unavailable(text) if text.ends_with("`starling get versions digits` says why"))
+            matches!(&error, InferError::Unavailable(text) if text.ends_with("`starling get versions digits` shows the reason"))
         );
     }
 

@@ -136,7 +136,7 @@ impl Admission {
     fn no_memory(&self, bytes: u64) -> InferError {
         self.refused.inc();
         let text = format!(
-            "the requests inside this node may have {} bytes together (config key `max_request_bytes_in_flight`), and there is no room for {bytes} more; try again later",
+            "the requests inside this node may have {} bytes together (config key `max_request_bytes_in_flight`), and there is no capacity for {bytes} more; try again later",
             self.max_bytes
         );
         InferError::Overloaded { reason: Overload::Memory, text, retry_after: RETRY_AFTER }

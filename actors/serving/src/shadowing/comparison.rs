@@ -268,7 +268,7 @@ impl Pair<'_> {
             match (self.top(&self.live, &range), self.top(&self.shadow, &range)) {
                 (Some(live), Some(shadow)) if live == shadow => {}
                 (Some(live), Some(_)) => {
-                    return Some(self.at(range.start + live, "another place is the greatest"));
+                    return Some(self.at(range.start + live, "the largest value is at another index"));
                 }
                 _ => return Some(self.at(range.start, "a row with a NaN")),
             }
@@ -293,13 +293,13 @@ impl Pair<'_> {
             let (Some(live), Some(shadow)) =
                 (self.distribution(&self.live, &range), self.distribution(&self.shadow, &range))
             else {
-                return Some(self.at(range.start, "a row that is no distribution"));
+                return Some(self.at(range.start, "a row that is not a distribution"));
             };
             let apart: Vec<f64> =
                 live.iter().zip(&shadow).map(|(live, shadow)| (live - shadow).abs()).collect();
             if apart.iter().sum::<f64>() / 2.0 > max + DISTANCE_ROUNDING {
                 let largest = first_greatest(&apart).unwrap_or(0);
-                return Some(self.at(range.start + largest, "the distributions are too far apart"));
+                return Some(self.at(range.start + largest, "the distributions differ too much"));
             }
         }
         None

@@ -73,7 +73,7 @@ impl Copier {
         thread::Builder::new().name("shadow copies".to_owned()).spawn(move || {
             // If the system refuses this, copies run with normal priority.
             if let Err(error) = Priority::Idle.apply() {
-                tracing::warn!(%error, "the copies for shadows cannot give way to requests");
+                tracing::warn!(%error, "cannot lower the priority of the thread for shadow copies");
             }
             core::enter(self.cores);
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

@@ -21,12 +21,14 @@ const SECONDS_BUCKETS: [f64; 16] = [
     0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
 ];
 
-const COPIES: (&str, &str) =
-    ("starling_shadow_copies_total", "Copies of requests whose fate is known: compared, failed or dropped");
+const COPIES: (&str, &str) = (
+    "starling_shadow_copies_total",
+    "Copies of requests whose outcome is known: compared, failed or dropped",
+);
 const COMPARED: (&str, &str) =
-    ("starling_shadow_compared_total", "Answers of a shadow held against the live one");
+    ("starling_shadow_compared_total", "Shadow responses compared with the live response");
 const AGREED: (&str, &str) =
-    ("starling_shadow_agreed_total", "Answers of a shadow of which every output agreed");
+    ("starling_shadow_agreed_total", "Shadow responses in which every output agreed");
 const ERRORS: (&str, &str) = (
     "starling_shadow_errors_total",
     "Copies that a shadow refused or failed at, or whose run had to be ended",
@@ -36,7 +38,7 @@ const DROPPED: (&str, &str) = (
     "Copies that were not run, by reason: queue_full, queue_bytes, node_busy, version_busy, too_late, no_instance, peers_busy, stopped",
 );
 const SECONDS: (&str, &str) =
-    ("starling_shadow_duration_seconds", "From the start of a copy to the answer of the shadow");
+    ("starling_shadow_duration_seconds", "Time from the start of a copy to the shadow's response");
 
 /// Collects the series whenever the registry is read.
 pub(super) struct ShadowCollector {

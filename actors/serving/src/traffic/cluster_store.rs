@@ -44,7 +44,7 @@ impl CountsFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Holder::new(wall, now),
             unread => {
                 let reason = unread.err().map_or_else(
-                    || "it is damaged, or of another cluster".to_owned(),
+                    || "it is corrupt, or of another cluster".to_owned(),
                     |error| error.to_string(),
                 );
                 tracing::warn!(file = %path.display(), reason, "the saved counts are ignored; other voters may have them");

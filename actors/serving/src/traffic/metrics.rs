@@ -94,7 +94,7 @@ impl InferenceMetrics {
         let metrics = Self {
             queue_seconds: histogram(
                 "starling_inference_queue_seconds",
-                "Time that an answered request waited in the queue of its version",
+                "Time that a successful request waited in the queue of its version",
                 &SECONDS_BUCKETS,
             )?,
             compute_seconds: histogram(
@@ -116,7 +116,7 @@ impl InferenceMetrics {
             texts_cut: registry.counters(
                 "starling_inference_texts_cut_total",
                 &LABELS,
-                "Texts that were longer than their model reads, and answered by their beginning",
+                "Texts that were truncated to the model's token limit",
             )?,
             unknown_categories: registry.counters(
                 "starling_inference_unknown_categories_total",

@@ -168,7 +168,7 @@ impl LocalInstances {
             } else if lane.is_stalled() {
                 // All requests on this core wait. A dedicated instance blocks no others.
                 version.queue.adopt(lane.slot.close());
-                self.close(version, "a run held its core up for too long and is begun anew");
+                self.close(version, "a run blocked its core for too long and is restarted");
             }
         }
     }

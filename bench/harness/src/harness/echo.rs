@@ -32,10 +32,10 @@ pub struct EchoArgs {
     /// An encoded ModelInferResponse
     #[arg(long)]
     answer: PathBuf,
-    /// A certificate, as PEM: everything is said under TLS
+    /// A PEM certificate, which enables TLS
     #[arg(long, requires = "tls_key")]
     tls_cert: Option<PathBuf>,
-    /// Its key
+    /// The certificate's private key
     #[arg(long, requires = "tls_cert")]
     tls_key: Option<PathBuf>,
 }

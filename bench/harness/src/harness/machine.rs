@@ -51,7 +51,7 @@ pub fn processor_time(pid: u32) -> Result<Duration> {
     let stat = read_file(&format!("/proc/{pid}/stat"))?;
     ticks_of(&stat)
         .map(|ticks| Duration::from_secs_f64(ticks as f64 / rustix::param::clock_ticks_per_second() as f64))
-        .with_context(|| format!("/proc/{pid}/stat is not what it should be"))
+        .with_context(|| format!("/proc/{pid}/stat has an unexpected format"))
 }
 
 /// Sum of user and system time. The name in parentheses may contain any characters.

@@ -27,19 +27,19 @@ Example: starling-bench run --only tiny,mlp --json figures.json
 The binary under test is the `starling` beside this one, or STARLING_BIN;
 ONNX Runtime is found by ORT_DYLIB_PATH or in the checkout's cache.")]
 pub struct HarnessArgs {
-    /// Another `starling` to measure beside this one, and nothing else unless --only says so
+    /// Another `starling` binary to compare with this one. No other scenario runs unless --only names it
     #[arg(long, value_name = "BINARY")]
     against: Option<PathBuf>,
-    /// Only these scenarios; without, all that need nothing else
+    /// Run only these scenarios. Default: all that need no other server or build
     #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<Scenario>,
-    /// Rounds; the contestants alternate within each
+    /// Number of rounds. The contestants alternate within each
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
     /// Measured seconds per contestant and round
     #[arg(long, default_value_t = 3.0, value_parser = seconds)]
     seconds: f64,
-    /// Two short rounds of each: to see that it works, not to quote
+    /// Run two short rounds of each scenario as a smoke test. The figures are not reliable
     #[arg(long)]
     quick: bool,
     /// gRPC connections that the clients share; 0: each has its own
@@ -48,7 +48,7 @@ pub struct HarnessArgs {
     /// Where to write all figures as JSON
     #[arg(long)]
     json: Option<PathBuf>,
-    /// Fail unless every figure that was asked for is reached
+    /// Fail unless every figure meets its target
     #[arg(long)]
     strict: bool,
 }

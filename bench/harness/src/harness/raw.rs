@@ -48,7 +48,7 @@ fn environment() -> anyhow::Result<Environment> {
     let (switch, value) = NO_REPORTS;
     ensure!(
         std::env::var_os(switch).is_some(),
-        "set {switch}={value}: ONNX Runtime reports to its makers otherwise"
+        "set {switch}={value}: ONNX Runtime sends telemetry otherwise"
     );
     let library = std::env::var("ORT_DYLIB_PATH").context("ORT_DYLIB_PATH must name libonnxruntime.so")?;
     ort::init_from(&library)

@@ -266,7 +266,7 @@ class Refusals(TracerTest):
             loop("out.append(v)\n    if v > 99: break"): "early",
             loop("out.append(sum(1 for u in X.y))"): "other rows",
             "for v in X.y: pass\nX['x'] = v": "reads `v`",
-            "X['x'] = [f() for f in [lambda: v for v in X.y]]": "no plain value",
+            "X['x'] = [f() for f in [lambda: v for v in X.y]]": "plain value",
             "X['x'] = ~X.member": "missing value turns into objects",
             "X['x'] = [isinstance(v, int) for v in X.visits]": "tests a type",
             "X.select_dtypes('int64')": "tests a type",

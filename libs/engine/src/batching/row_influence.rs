@@ -102,22 +102,20 @@ impl RowInfluence {
         let asked_for = settings.max_batch > 1 || settings.max_queue_delay_micros > 0;
         let found = match self {
             Self::Absent => return (true, None),
-            Self::Unknown => "no trial could show that rows leave each other's answers alone".to_owned(),
+            Self::Unknown => "no trial could show that rows are independent of each other".to_owned(),
             Self::Slight(part) => format!(
                 "rows that run together change each other's numbers by up to {:.2} %, as dynamic quantisation does",
                 (part * 100.0).max(0.01)
             ),
             Self::Gross => {
-                let notice = "requests run one by one, whatever max_batch says: rows that run together change each other's answers";
+                let notice = "requests run one by one, whatever max_batch says: rows that run together change each other's predictions";
                 return (false, Some(notice.to_owned()));
             }
         };
         let notice = if asked_for {
             format!("requests share runs because max_batch or max_queue_delay asks for it, but {found}")
         } else {
-            format!(
-                "requests run one by one, because {found}; a max_batch above 1 has them share runs all the same"
-            )
+            format!("requests run one by one, because {found}; a max_batch above 1 batches them anyway")
         };
         (asked_for, Some(notice))
     }

@@ -206,7 +206,7 @@ impl Walker<'_> {
         while self.position < end {
             let key = self.varint(end)?;
             if key > u64::from(u32::MAX) {
-                return Err(self.malformed("there is no field of such a number"));
+                return Err(self.malformed("a field number is invalid"));
             }
             match key & 7 {
                 0 if key >> 3 == TENSOR_TYPE => self.tensor_type = self.varint(end)?,
@@ -222,11 +222,11 @@ impl Walker<'_> {
                         Some(part_end) if end == self.size_bytes && key >> 3 == GRAPH => {
                             Err(BundleError::CutOff { size_bytes: end, part_end })
                         }
-                        _ => Err(self.malformed("a field is longer than what it is in")),
+                        _ => Err(self.malformed("a field is longer than its enclosing message")),
                     };
                 }
                 5 => self.skip(4, end)?,
-                _ => return Err(self.malformed("there is no such kind of field")),
+                _ => return Err(self.malformed("a field has an unknown wire type")),
             }
         }
         Ok(None)
@@ -236,7 +236,7 @@ impl Walker<'_> {
         let mut value = 0_u64;
         for shift in (0..64).step_by(7) {
             if self.position >= end {
-                return Err(self.malformed("a number is cut off"));
+                return Err(self.malformed("a number is truncated"));
             }
             let mut byte = [0];
             self.read(&mut byte)?;
@@ -266,7 +266,7 @@ impl Walker<'_> {
 
     fn skip(&mut self, bytes: u64, end: u64) -> Result<(), BundleError> {
         if end - self.position < bytes {
-            return Err(self.malformed("a number is cut off"));
+            return Err(self.malformed("a number is truncated"));
         }
         self.skip_to(self.position + bytes)
     }

@@ -47,7 +47,7 @@ pub(super) const SAVED_MODEL: &str = "a TensorFlow SavedModel; make ONNX of its 
 /// Beginning of the pointer that Git LFS puts in the place of a large file.
 pub(super) const LFS_POINTER: &[u8] = b"version https://git-lfs";
 const WEB_PAGE: &str = "a web page, perhaps one that asks for a login; download the file itself \
-     (on Hugging Face its address has /resolve/ in the place of /blob/)";
+     (on Hugging Face its address has /resolve/ instead of /blob/)";
 
 /// Formats that begin with a word of their own. The protobuf of a model cannot begin with any of them.
 const BEGINNINGS: &[(&[u8], &str)] = &[
@@ -81,7 +81,7 @@ pub fn recognise(file: &Path, head: &[u8]) -> Option<String> {
         return known("empty; copy or download it again");
     }
     if head.len() > 1 && head.iter().all(|byte| *byte == 0) {
-        return known("full of zeros, as a download leaves it that did not end; download it again");
+        return known("full of zeros, as after an interrupted download; download it again");
     }
     let mut beginnings = BEGINNINGS.iter().filter(|(word, _)| head.starts_with(word));
     let after_4 = |(word, _): &&(&[u8], _)| head.get(4..).is_some_and(|rest| rest.starts_with(word));

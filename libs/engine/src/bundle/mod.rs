@@ -80,18 +80,18 @@ pub enum BundleError {
         source: io::Error,
     },
     /// The protobuf fields of the model are malformed.
-    #[error("the file is no ONNX model: {reason} at byte {offset}")]
+    #[error("the file is not an ONNX model: {reason} at byte {offset}")]
     NotOnnx {
         reason: &'static str,
         /// Position of the error in the file, in bytes.
         offset: u64,
     },
     /// The file has another format, which this text describes.
-    #[error("the file is no ONNX model: it is {0}")]
+    #[error("the file is not an ONNX model: it is {0}")]
     Foreign(String),
     /// The end of the file is missing.
     #[error(
-        "the file is cut off: it ends after {size_bytes} bytes, within a part of the model that goes on to byte {part_end}; copy or download it again"
+        "the file is truncated: it ends after {size_bytes} bytes, within a part of the model that goes on to byte {part_end}; copy or download it again"
     )]
     CutOff {
         size_bytes: u64,
@@ -310,7 +310,7 @@ fn check_external_data(model: &Path, folder: Option<&Path>) -> Result<Vec<PathBu
         let path = inner_path(&location).map_err(|reason| refuse(format!("which {reason}")))?;
         let Some(folder) = folder else {
             return Err(refuse(
-                "which did not come with it; push the folder that holds both, or the file where the other lies beside it"
+                "which did not come with it; push the folder that holds both, or the file from the folder that has its data"
                     .to_owned(),
             ));
         };
@@ -335,7 +335,7 @@ fn lies_with(model: &Path, folder: &Path, path: &Path) -> Result<PathBuf, String
         return Err(format!("which is a link to somewhere outside the folder of the model; {way_out}"));
     }
     if !found.is_file() {
-        return Err("which is no file".to_owned());
+        return Err("which is not a file".to_owned());
     }
     Ok(found)
 }

@@ -90,7 +90,7 @@ fn no_file(name: String, leads_to_folder: bool) -> BundleError {
             "it is a link to a folder; {ignore}; otherwise `cp -rL FOLDER COPY` copies a folder with what its links lead to"
         )
     } else {
-        format!("it is no file; {ignore}")
+        format!("it is not a file; {ignore}")
     };
     BundleError::Member { name, reason }
 }

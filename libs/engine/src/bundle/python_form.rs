@@ -91,7 +91,7 @@ pub fn unused_code(folder: &Path) -> Option<&'static str> {
         && ignored.keeps(folder, &code)
         && has_predict(&code).unwrap_or(false);
     is_unused.then_some(
-        "model.py is not used, because model.onnx beside it is the model; give that file another name to have model.py answer",
+        "model.py is not used, because model.onnx next to it is the model; give that file another name to have model.py serve requests",
     )
 }
 
@@ -288,7 +288,7 @@ mod tests {
         assert_eq!(running(&[("cut.txt", booster), ("lightgbm.py", "")]), ModelKind::Python);
         assert_eq!(
             kind(&[("one.txt", booster), ("two.txt", booster)]).unwrap_err(),
-            "the folder has 2 files that may be the model; a model.py beside them says how they work together"
+            "the folder has 2 files that may be the model; a model.py next to them defines how they work together"
         );
     }
 

@@ -52,13 +52,13 @@ impl SafeTensors {
         let mut opened = File::open(&file).map_err(unreadable)?;
         let size_bytes = opened.metadata().map_err(unreadable)?.len();
         let cut_off = |bytes: u64| {
-            format!("{name} is cut off: it has {size_bytes} of {bytes} bytes; copy or download it again")
+            format!("{name} is truncated: it has {size_bytes} of {bytes} bytes; copy or download it again")
         };
         let mut length = [0; LENGTH_BYTES as usize];
         opened.read_exact(&mut length).map_err(|_| cut_off(LENGTH_BYTES))?;
         let length = u64::from_le_bytes(length);
         if length > SAFETENSORS_HEADER_BYTES_MAX {
-            return Err(format!("{name} is no safetensors file"));
+            return Err(format!("{name} is not a safetensors file"));
         }
         let start = LENGTH_BYTES + length;
         if size_bytes < start {
@@ -67,7 +67,7 @@ impl SafeTensors {
         let mut header = Vec::new();
         opened.take(length).read_to_end(&mut header).map_err(unreadable)?;
         let entries: HashMap<String, Entry> = serde_json::from_slice(&header)
-            .map_err(|error| format!("{name} cannot be read: its header is damaged: {error}"))?;
+            .map_err(|error| format!("{name} cannot be read: its header is corrupt: {error}"))?;
         let mut tensors = HashMap::with_capacity(entries.len());
         let mut end_of_file = start;
         for (tensor, entry) in entries {
@@ -164,11 +164,11 @@ mod tests {
     fn a_file_that_is_cut_off_or_something_else_is_refused() {
         let whole = file(HEADER, &[0; 12]);
         for (bytes, expected) in [
-            (&whole[..whole.len() - 1], "model.safetensors is cut off: it has 105 of 106 bytes"),
-            (&whole[..50], "model.safetensors is cut off: it has 50 of 94 bytes"),
-            (&whole[..3], "model.safetensors is cut off: it has 3 of 8 bytes"),
-            (&b"no weights, but a text"[..], "model.safetensors is no safetensors file"),
-            (&file(b"{", b"")[..], "model.safetensors cannot be read: its header is damaged: EOF"),
+            (&whole[..whole.len() - 1], "model.safetensors is truncated: it has 105 of 106 bytes"),
+            (&whole[..50], "model.safetensors is truncated: it has 50 of 94 bytes"),
+            (&whole[..3], "model.safetensors is truncated: it has 3 of 8 bytes"),
+            (&b"no weights, but a text"[..], "model.safetensors is not a safetensors file"),
+            (&file(b"{", b"")[..], "model.safetensors cannot be read: its header is corrupt: EOF"),
         ] {
             let reason = open(bytes).unwrap_err();
             assert!(reason.starts_with(expected), "'{reason}' should begin with '{expected}'");

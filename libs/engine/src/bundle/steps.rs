@@ -156,7 +156,7 @@ pub(super) fn order_is_needed(found: &[PythonForm]) -> BundleError {
     let count = found.len();
     let names = names_of(found, |_| true);
     let has_pickle = !names_of(found, |library| library == Library::Joblib).is_empty();
-    let of_code = "a model.py beside them says how they work together";
+    let of_code = "a model.py next to them defines how they work together";
     BundleError::NoModel(match names.len() {
         2..=LISTED_MAX if has_pickle => format!(
             "the folder has {count} files that may be the model. If they are the steps of a pipeline, name them in the order in which they run, by `--steps {}` or by `{STEPS_OPTION}` in {OPTIONS_FILE}; this list is only alphabetical. Otherwise {of_code}",

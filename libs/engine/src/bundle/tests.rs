@@ -99,7 +99,7 @@ fn a_python_model_is_packed_whole_without_what_tools_leave_beside_it() {
     symlink("nowhere", source.path().join("data")).unwrap();
     assert_eq!(
         refusal(Contents::new(source.path(), &[])),
-        "'data' may not be in a bundle: it is no file; if the model does not need it, add the line `/data` to .starlingignore"
+        "'data' may not be in a bundle: it is not a file; if the model does not need it, add the line `/data` to .starlingignore"
     );
 }
 
@@ -249,7 +249,7 @@ fn data_that_is_missing_is_named() {
     let alone = inspect(&model_file("external/model")).unwrap_err().to_string();
     assert_eq!(
         alone,
-        "tensor 'w' keeps its data in the file 'weights/w.bin', which did not come with it; push the folder that holds both, or the file where the other lies beside it"
+        "tensor 'w' keeps its data in the file 'weights/w.bin', which did not come with it; push the folder that holds both, or the file from the folder that has its data"
     );
 }
 
@@ -303,17 +303,17 @@ fn which_file_is_the_model_must_be_clear() {
 fn files_that_are_no_onnx_are_refused_and_say_why() {
     assert_eq!(
         refusal(external_data(&model_file("truncated"))),
-        "the file is cut off: it ends after 1085 bytes, within a part of the model that goes on to byte 2165; copy or download it again"
+        "the file is truncated: it ends after 1085 bytes, within a part of the model that goes on to byte 2165; copy or download it again"
     );
     assert_eq!(
         refusal(external_data(&model_file("not_onnx"))),
-        "the file is no ONNX model: it is a text that begins with 'this is a text file, not a model'; push the .onnx file, or the folder of a model.py"
+        "the file is not an ONNX model: it is a text that begins with 'this is a text file, not a model'; push the .onnx file, or the folder of a model.py"
     );
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(file.path(), b"\x08\x08\xff").unwrap();
     assert_eq!(
         refusal(external_data(file.path())),
-        "the file is no ONNX model: a number is cut off at byte 3"
+        "the file is not an ONNX model: a number is truncated at byte 3"
     );
 }
 
@@ -357,7 +357,7 @@ fn members_that_lead_out_or_are_no_files_are_refused_by_name() {
         ("tty", EntryType::Char, None, "'tty' may not be in a bundle: it is a device"),
         ("sda", EntryType::Block, None, "'sda' may not be in a bundle: it is a device"),
         ("pipe", EntryType::Fifo, None, "'pipe' may not be in a bundle: it is a pipe"),
-        ("holes", EntryType::Continuous, None, "'holes' may not be in a bundle: it is no plain file"),
+        ("holes", EntryType::Continuous, None, "'holes' may not be in a bundle: it is not a regular file"),
     ];
     for (name, kind, link, expected) in cases {
         let folder = tempfile::tempdir().unwrap();

@@ -234,7 +234,7 @@ fn shard_names(index: &Path) -> Result<BTreeSet<String>, String> {
     let names: BTreeSet<String> = index.weight_map.into_values().collect();
     if let Some(name) = names.iter().find(|name| name.contains('/') || !name.ends_with(".safetensors")) {
         return Err(format!(
-            "{SHARD_INDEX} names the shard '{name}', which is no safetensors file beside it"
+            "{SHARD_INDEX} names the shard '{name}', which is not a safetensors file next to it"
         ));
     }
     Ok(names)

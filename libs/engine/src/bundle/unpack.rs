@@ -127,7 +127,7 @@ fn check_extensions(bundle: &Path) -> Result<(), BundleError> {
 }
 
 fn damaged(error: io::Error) -> BundleError {
-    BundleError::NoModel(format!("the bundle is damaged: {error}"))
+    BundleError::NoModel(format!("the bundle is corrupt: {error}"))
 }
 
 fn describe(kind: EntryType) -> &'static str {
@@ -136,6 +136,6 @@ fn describe(kind: EntryType) -> &'static str {
         EntryType::Char | EntryType::Block => "a device",
         EntryType::Fifo => "a pipe",
         EntryType::GNUSparse => "a sparse file",
-        _ => "no plain file",
+        _ => "not a regular file",
     }
 }

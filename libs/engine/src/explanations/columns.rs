@@ -60,7 +60,7 @@ impl Columns {
         if let Some(unknown) = unknown.first() {
             let ungrouped = Self::new(signature, background, &Groups::new())?;
             return Err(ExplainerError::Groups(format!(
-                "'{unknown}' is no input with a factor; these are: {}",
+                "'{unknown}' is not an input with a factor; these are: {}",
                 ungrouped.names.join(", ")
             )));
         }

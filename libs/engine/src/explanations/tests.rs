@@ -257,9 +257,9 @@ fn groups_name_inputs_and_their_elements() {
     }
     for (groups, expected) in [
         (&[("a", &["zip"][..]), ("b", &["zip"])][..], "'zip' is named twice"),
-        (&[("a", &["zipp"])], "'zipp' is no input with a factor; these are: x[1], x[2], zip"),
-        (&[("a", &["x[2]", "zipp"])], "'zipp' is no input with a factor; these are: x[1], x[2], zip"),
-        (&[("a", &["limit"])], "'limit' is no input with a factor; these are: x[1], x[2], zip"),
+        (&[("a", &["zipp"])], "'zipp' is not an input with a factor; these are: x[1], x[2], zip"),
+        (&[("a", &["x[2]", "zipp"])], "'zipp' is not an input with a factor; these are: x[1], x[2], zip"),
+        (&[("a", &["limit"])], "'limit' is not an input with a factor; these are: x[1], x[2], zip"),
         (&[("zip", &["x"])], "'zip' is also the name of an input outside the group"),
     ] {
         let refused = columns(groups).unwrap_err();

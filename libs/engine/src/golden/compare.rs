@@ -9,7 +9,7 @@ use super::sample::{ExpectedOutput, GoldenSample};
 
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub(super) enum Mismatch {
-    #[error("output '{0}' is not in the answer")]
+    #[error("output '{0}' is not in the response")]
     Missing(String),
     #[error("output '{output}' is {got_type} {got:?}, expected {expected_type} {expected:?}")]
     Form { output: String, expected_type: &'static str, expected: Vec<i64>, got_type: String, got: Vec<i64> },

@@ -125,7 +125,7 @@ impl GoldenError {
     pub fn unless_corrected(self, correction: Option<&str>) -> Result<(), Self> {
         let Some(correction) = correction else { return Err(self) };
         tracing::warn!(
-            "{self}. The version is loaded, because an earlier release may have recorded a wrong answer: {correction}"
+            "{self}. The version is loaded, because an earlier release may have recorded a wrong prediction: {correction}"
         );
         Ok(())
     }

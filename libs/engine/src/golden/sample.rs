@@ -137,7 +137,7 @@ impl TensorDocument {
         push_nested(&self.data, &mut builder).map_err(|value| {
             let shown = python_json::marked_value(value)
                 .map_or_else(|| value.to_string(), |number| number.to_string());
-            invalid(format!("{shown} is no {}", data_type.name()))
+            invalid(format!("{shown} is not a valid {}", data_type.name()))
         })?;
         let count = builder.count();
         let contents = if element_count(&self.shape) == Some(count) { builder.finish().ok() } else { None };

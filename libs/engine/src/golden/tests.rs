@@ -120,7 +120,7 @@ fn a_sample_may_be_what_python_wrote_and_an_editor_of_windows_saved() {
     }
     let counted = text.replace("FP32", "INT32");
     let refused = GoldenSample::parse("s".to_owned(), counted.as_bytes()).unwrap_err();
-    assert_eq!(refused, "tensor 'x': 1.5 is no INT32");
+    assert_eq!(refused, "tensor 'x': 1.5 is not a valid INT32");
 }
 
 fn compared(datatype: &str, expected: Value, got: Value) -> Result<(), String> {
@@ -179,7 +179,10 @@ fn numbers_may_differ_a_little_and_everything_else_not_at_all() {
         let difference = compared(datatype, expected, got).unwrap_err();
         assert!(difference.contains(reason), "{difference}");
     }
-    assert_eq!(compared("INT8", json!([200]), json!([1])), Err("tensor 'y': 200 is no INT8".to_owned()));
+    assert_eq!(
+        compared("INT8", json!([200]), json!([1])),
+        Err("tensor 'y': 200 is not a valid INT8".to_owned())
+    );
     assert_eq!(
         compared("FP8", json!([1]), json!([1])),
         Err("tensor 'y': datatype 'FP8' is not known".to_owned())

@@ -236,7 +236,7 @@ fn by_name(request: &ModelInferRequest) -> Result<HashMap<&str, MessageTensor<'_
     let mut inputs = HashMap::with_capacity(request.inputs.len());
     for (name, tensor) in message_tensors::inputs(request) {
         if inputs.insert(name, tensor).is_some() {
-            let reason = format!("inference input '{name}' for model '{model}' came twice");
+            let reason = format!("inference input '{name}' for model '{model}' was sent twice");
             return Err(InferError::InvalidArgument(reason));
         }
     }

@@ -80,7 +80,7 @@ fn wrong_columns_are_refused_by_name() {
     assert!(refusal(&[("a", &[1, 2]), ("b", &[1, 2, 3])]).contains("'a' has 2 and 'b' has 3"));
     assert!(refusal(&[("a", &[1]), ("b", &[300])]).contains("'b' has INT64 values that are not UINT8"));
     assert!(refusal(&[("a", &[1]), ("x", &[1])]).contains("both the matrix 'x' and its column 'a'"));
-    assert!(refusal(&[("a", &[1]), ("a", &[1]), ("b", &[1])]).contains("came twice"));
+    assert!(refusal(&[("a", &[1]), ("a", &[1]), ("b", &[1])]).contains("was sent twice"));
 }
 
 #[test]

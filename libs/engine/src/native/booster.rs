@@ -24,7 +24,7 @@ use crate::tensor::input_rules::InputRules;
 const FILE_BYTES_MAX: u64 = 256 << 20;
 /// Feature level from which every node honours the number `missing` of an XGBoost file.
 const MISSING_SINCE: FeatureLevel = FeatureLevel::new(17);
-const UNPAIRED: &str = "it does not say which features its pandas categories belong to";
+const UNPAIRED: &str = "it does not specify which features its pandas categories belong to";
 const STATE_THEM: &str = "state the categories in the order of their codes, with --categories NAME=A,B,C";
 /// Most features that a warning names.
 const LISTED_MAX: usize = 20;
@@ -66,7 +66,7 @@ impl BoosterFile {
         let library = if self.is_xgboost { "XGBoost" } else { "LightGBM" };
         match error {
             TreeError::Invalid(reason) => {
-                TreeError::Invalid(format!("the {library} model is damaged: {reason}; save or copy it again"))
+                TreeError::Invalid(format!("the {library} model is corrupt: {reason}; save or copy it again"))
             }
             unsupported @ TreeError::Unsupported(_) => unsupported,
         }

@@ -149,7 +149,7 @@ fn compile(python: &mut PythonSession, export: &Export, stop: &RunStop) -> Resul
     accepted.extend(covering);
     accepted.push(whole_sample);
     let reference = test_rows::of_reference(&declared.inputs, reference_rows);
-    accepted.extend(reference.ok_or("its reference rows are damaged")?);
+    accepted.extend(reference.ok_or("its reference rows are corrupt")?);
     let substitutes = &python.description.input_rules.absent_as;
     let may_be_absent = |spec: &TensorSpec| spec.optional && !substitutes.contains_key(&spec.name);
     for index in
@@ -251,6 +251,6 @@ fn difference(session: &TreeSession, found: &Answer, expected: &Answer) -> Optio
             None
         }
         (Ok(_), Err(_)) => Some("refuses test rows that its compiled form accepts".to_owned()),
-        (Err(found), _) => Some(format!("treats a test row otherwise than its compiled form: {found}")),
+        (Err(found), _) => Some(format!("treats a test row differently from its compiled form: {found}")),
     }
 }

@@ -76,9 +76,9 @@ pub(super) fn read(file: Bytes) -> Result<TreeModel, TreeError> {
     let damaged = |reason: &str| TreeError::Invalid(bounded(reason.to_owned()));
     let (_, header, mut data) = COMPILED.split(&file)?;
     let Header { description_bytes, sample_bytes, check } = serde_json::from_slice(header)
-        .map_err(|error| damaged(&format!("its header is damaged: {error}")))?;
+        .map_err(|error| damaged(&format!("its header is corrupt: {error}")))?;
     let mut take = |bytes: usize| {
-        let (taken, rest) = data.split_at_checked(bytes).ok_or_else(|| damaged("it is cut off"))?;
+        let (taken, rest) = data.split_at_checked(bytes).ok_or_else(|| damaged("it is truncated"))?;
         data = rest;
         Ok::<_, TreeError>(file.slice_ref(taken))
     };

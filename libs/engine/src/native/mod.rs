@@ -78,7 +78,7 @@ pub(super) fn check_required(
         return Ok(());
     }
     let note = session.engine_note().and_then(|note| note.split_once("because "));
-    let reason = note.map_or("it is no tree ensemble", |(_, reason)| reason);
+    let reason = note.map_or("it is not a tree ensemble", |(_, reason)| reason);
     let other = if session.has_process() { "python" } else { "onnxruntime" };
     Err(format!("engine is 'native', and the model does not compile, because {reason}; change that, or use --engine {other}").into())
 }
@@ -154,10 +154,10 @@ pub(super) fn open_compiled(runtime: &EngineContext, path: &Path) -> Result<Tree
         );
     }
     let file = compiled_file_at(path).map_err(|error| error.to_string())?;
-    let model = compiled_file::open(&file.ok_or("it is no compiled model any more")?);
+    let model = compiled_file::open(&file.ok_or("it is no longer a compiled model")?);
     let model = model.map_err(|error| match error {
         TreeError::Invalid(reason) => {
-            format!("the compiled model is damaged: {reason}; compile or copy it again")
+            format!("the compiled model is corrupt: {reason}; compile or copy it again")
         }
         TreeError::Unsupported(reason) => {
             format!("the compiled model cannot be read: {reason}; compile it again with this release")

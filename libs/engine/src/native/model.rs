@@ -291,7 +291,7 @@ pub(super) fn refusal(input: &str, kind: RefusalKind) -> RunError {
         RefusalKind::Infinite => "a number that is infinite or too large for the model",
         RefusalKind::UnknownCategory => "a category that was not in the training data",
         RefusalKind::Raised(_) => "a value that the model's code refuses",
-        RefusalKind::NotInteger => "a number that is no integer of the type in the model's signature",
+        RefusalKind::NotInteger => "a number that is not an integer of the type in the model's signature",
         RefusalKind::NotPositive => "a number that is zero or negative, and the model takes its logarithm",
     };
     RunError::Invalid(format!("input '{input}' has {problem}").into())

@@ -79,7 +79,7 @@ fn stack(data_type: DataType, value: &DynValue) -> ort::Result<OutputColumn> {
         // The request causes this error. Another request may be answered.
         ort::Error::new_with_code(
             ort::ErrorCode::InvalidArgument,
-            format!("an output is a sequence of tensors of different shapes ({first:?} and {other:?}), which are no one tensor"),
+            format!("an output is a sequence of tensors of different shapes ({first:?} and {other:?}), which cannot be stacked into one tensor"),
         )
     })
 }

@@ -36,7 +36,7 @@ pub fn ensure(folder: &Path) -> io::Result<()> {
     }
     // SAFETY: No other thread runs yet that could read the environment at the same time.
     unsafe { env::set_var(SEARCH_PATH, path) };
-    if is_there() { Ok(()) } else { Err(io::Error::other(format!("{lender} cannot stand in for it"))) }
+    if is_there() { Ok(()) } else { Err(io::Error::other(format!("{lender} cannot replace it"))) }
 }
 
 /// Asks for all categories of the locale, as the runtime does.

@@ -94,7 +94,7 @@ struct DescribedTensor {
 impl Description {
     pub(crate) fn read(json: Bytes) -> Result<Self, String> {
         let read: Described =
-            serde_json::from_slice(&json).map_err(|error| format!("its description is damaged: {error}"))?;
+            serde_json::from_slice(&json).map_err(|error| format!("its description is corrupt: {error}"))?;
         let classes = read.outputs.iter().map(|it| Some(it.classes.as_ref()?.to_string().into())).collect();
         let specs = |all: Vec<DescribedTensor>| all.into_iter().map(spec).collect::<Result<Vec<_>, _>>();
         let inputs = specs(read.inputs)?;

@@ -311,10 +311,10 @@ fn columns(
     contents: &[u8],
 ) -> Result<(Vec<OutputColumn>, Vec<TensorLocation>), String> {
     let tensors = wire::placed(contents).filter(|tensors| tensors.len() == specs.len());
-    let tensors = tensors.ok_or_else(|| "the answer of its process is damaged".to_owned())?;
+    let tensors = tensors.ok_or_else(|| "the response of its process is corrupt".to_owned())?;
     let read = |(spec, tensor): (&TensorSpec, &TensorLocation)| {
         let damaged =
-            |reason: String| format!("'{}' in the answer of its process is damaged: {reason}", spec.name);
+            |reason: String| format!("'{}' in the response of its process is corrupt: {reason}", spec.name);
         let raw = memory.read(tensor).map_err(|error| damaged(error.to_string()))?;
         column(spec.data_type, tensor.shape.clone(), raw).map_err(damaged)
     };
@@ -334,7 +334,13 @@ fn column(data_type: DataType, shape: Vec<i64>, raw: Bytes) -> Result<OutputColu
     let count = count.ok_or_else(|| format!("its shape is {shape:?}"))?;
     let starts = match data_type.element_bytes() {
         Some(size) if count.checked_mul(size) == Some(raw.len()) => None,
-        Some(_) => return Err(format!("{} bytes are no {shape:?} of {}", raw.len(), data_type.name())),
+        Some(_) => {
+            return Err(format!(
+                "{} bytes do not match the shape {shape:?} of {}",
+                raw.len(),
+                data_type.name()
+            ));
+        }
         None => {
             bytes_elements::check(&raw, count).map_err(|error| error.to_string())?;
             Some(bytes_elements::starts(&raw))

@@ -80,10 +80,10 @@ impl Starting {
         order: ExportOrder,
     ) -> Result<Self, OpenError> {
         let Some(settings) = runtime.python() else {
-            return Err("it is a Python model, and this node runs none until it is told by which program (config key `python`)".into());
+            return Err("it is a Python model, and this node has no Python interpreter configured (config key `python`)".into());
         };
         let form = PythonForm::new(path).map_err(|error| error.to_string())?;
-        let form = form.ok_or_else(|| "it is no Python model any more".to_owned())?;
+        let form = form.ok_or_else(|| "it is no longer a Python model".to_owned())?;
         let folder = RunFolder::make(path, runtime.has_data_beside(), runtime.registered().is_some())?;
         let registered = runtime.registered().map(Signature::native);
         folder.describe_version(
@@ -149,7 +149,7 @@ impl Starting {
 
     fn limit_reads(&self, limit: Option<Duration>) -> Result<(), String> {
         let limited = self.socket.get_ref().set_read_timeout(limit);
-        limited.map_err(|error| format!("its process cannot be asked: {error}"))
+        limited.map_err(|error| format!("cannot communicate with its process: {error}"))
     }
 
     fn read(&mut self) -> Result<Vec<u8>, OpenError> {
@@ -157,7 +157,7 @@ impl Starting {
             Ok(Reply::Answer(contents)) => Ok(contents),
             Ok(Reply::Error(error)) => Err(error.into_reason().into()),
             Ok(Reply::Traceback(_) | Reply::ExtraNames(_)) => {
-                Err("its process has sent a damaged message".into())
+                Err("its process has sent a corrupt message".into())
             }
             Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
                 let ending = self.process.end_loading();

@@ -132,7 +132,7 @@ pub(super) fn described(
     if own.outputs.is_empty() {
         let reason = answer.reply.map(|reply| reply.underived).filter(|reason| !reason.is_empty());
         let reason = reason.map(|reason| format!(", because {reason}")).unwrap_or_default();
-        return Err(format!("the service's answer to the sample has no fields{reason}").into());
+        return Err(format!("the service's response to the sample has no fields{reason}").into());
     }
     warnings.extend(answer.notices.into_iter().take(NAMED_MAX));
     Ok(Described { own, sample, warnings, exchange: answer.exchange })

@@ -345,8 +345,11 @@ fn contents(spec: &TensorSpec, input: &CheckedInput) -> Result<Bytes, RunError> 
             Ok(message_tensors::encode(spec.data_type, contents).unwrap_or_default())
         }
         InputData::Packed(..) | InputData::Absent => Err(RunError::WrongInput(
-            format!("input '{}' takes neither uneven lists nor gaps beside very large integers", spec.name)
-                .into(),
+            format!(
+                "input '{}' takes neither uneven lists nor missing values together with very large integers",
+                spec.name
+            )
+            .into(),
         )),
     }
 }

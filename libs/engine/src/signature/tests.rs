@@ -114,8 +114,8 @@ fn what_no_trial_has_shown_is_done_only_where_the_settings_ask_for_it_and_is_sai
 #[test]
 fn bad_files_are_refused_with_the_reason_of_the_runtime() {
     for (name, reason) in [
-        ("truncated", "the file is cut off: it ends after 1085 bytes"),
-        ("not_onnx", "the file is no ONNX model: it is a text that begins with 'this is a text file"),
+        ("truncated", "the file is truncated: it ends after 1085 bytes"),
+        ("not_onnx", "the file is not an ONNX model: it is a text that begins with 'this is a text file"),
         (
             "future_opset",
             "ONNX Runtime only *guarantees* support for models stamped with official released onnx opset versions. Opset 9999 is under development",

@@ -130,7 +130,7 @@ pub fn check(
         let (index, spec) = find_input(model, signature, &finder, &input.name)?;
         if placed[index].is_some() {
             return Err(InferError::InvalidArgument(format!(
-                "inference input '{}' for model '{model}' came twice",
+                "inference input '{}' for model '{model}' was sent twice",
                 input.name
             )));
         }
@@ -225,7 +225,7 @@ fn wanted_outputs(
     for output in &request.outputs {
         if output.parameters.contains_key("shared_memory_region") {
             return Err(InferError::Unimplemented(format!(
-                "output '{}' is wanted in shared memory, which is not supported; take it from the answer",
+                "output '{}' is wanted in shared memory, which is not supported; take it from the response",
                 output.name
             )));
         }
@@ -301,8 +301,9 @@ impl InputChecker<'_> {
                 input.parameters.get(FRACTION_PARAMETER).and_then(|row| row.parameter_choice.as_ref());
             if let Some(ParameterChoice::Uint64Param(row)) = fraction {
                 let name = &input.name;
-                return Err(self
-                    .refuse(format!("row {row}, field '{name}': expected a whole number, got a fraction")));
+                return Err(
+                    self.refuse(format!("row {row}, field '{name}': expected an integer, got a fraction"))
+                );
             }
             return Err(self.refuse(format!(
                 "inference input '{}' data-type is '{}', but model '{}' expects '{expected}'",
@@ -339,7 +340,7 @@ impl InputChecker<'_> {
         let fits = rank_fits && expected.iter().zip(shape).all(|(want, have)| *want == -1 || want == have);
         if shape.iter().any(|length| *length < 0) {
             return Err(self.refuse(format!(
-                "the shape {} of input '{}' for model '{}' has a negative length; -1 in the metadata {} stands for any length, and a request says which",
+                "the shape {} of input '{}' for model '{}' has a negative length; -1 in the metadata {} means any length, and a request must give the actual one",
                 dimensions(shape),
                 self.spec.name,
                 self.model,
@@ -398,7 +399,7 @@ impl InputChecker<'_> {
         let filled = filled_fields(contents);
         if let Some((invalid, _)) = filled.iter().find(|(name, _)| *name != field) {
             return Err(self.refuse(format!(
-                "contents of {wire_type} input '{}' for model '{}' must be in {field}, but {invalid} came",
+                "contents of {wire_type} input '{}' for model '{}' must be in {field}, but {invalid} was sent",
                 self.spec.name, self.model
             )));
         }

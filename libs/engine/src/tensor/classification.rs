@@ -26,7 +26,7 @@ pub fn classes(output: &str, parameter: &InferParameter) -> Result<usize, InferE
     let number = parameter.as_unsigned().and_then(|number| usize::try_from(number).ok());
     number.filter(|number| *number > 0).ok_or_else(|| {
         InferError::InvalidArgument(format!(
-            "parameter '{CLASSIFICATION}' of output '{output}' must be a whole number of classes, 1 or more"
+            "parameter '{CLASSIFICATION}' of output '{output}' must be an integer, 1 or more: the number of classes"
         ))
     })
 }

@@ -30,7 +30,7 @@ pub(super) fn take(
         let spec = &signature.inputs[place];
         let read = packing_of(input).and_then(|packing| Some((packing, packing.lengths(raw)?)));
         let (packing, lengths) = read.ok_or_else(|| {
-            InferError::InvalidArgument(format!("input '{}' is no well-formed packed column", spec.name))
+            InferError::InvalidArgument(format!("input '{}' is not a well-formed packed column", spec.name))
         })?;
         if !rules.is_table || !fits(packing, spec, rules.is_compiled) {
             return Err(InferError::InvalidArgument(refusal(&spec.name, packing, &lengths)));

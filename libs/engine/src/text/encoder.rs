@@ -200,7 +200,7 @@ impl Sizes {
         let heads = config.num_attention_heads.or(config.n_heads);
         let (Some(layers), Some(heads), Some(width)) = (layers, heads, config.width()) else {
             return Err(
-                "config.json does not say how many layers, heads and numbers per token the model has"
+                "config.json does not specify how many layers, heads and numbers per token the model has"
                     .to_owned(),
             );
         };

@@ -45,7 +45,7 @@ pub(super) fn for_inputs(inputs: &[TensorSpec], first_position: usize) -> Result
         "token_type_ids" => Ok(Feed::Types),
         "position_ids" => Ok(Feed::Positions { first: first_position as i64 }),
         name => Err(format!(
-            "the graph asks for '{name}', which no text gives; copied to another folder, the .onnx file is served as it is"
+            "the graph asks for '{name}', which the tokenizer does not produce; copied to another folder, the .onnx file is served as it is"
         )),
     };
     inputs.iter().map(feed).collect()
@@ -103,7 +103,8 @@ mod tests {
         assert_eq!(for_inputs(&named, 0), Ok(vec![Feed::Mask, Feed::Tokens, Feed::Nothing]));
         let reason = for_inputs(&[int64("input_ids"), int64("decoder_input_ids")], 0).unwrap_err();
         assert!(
-            reason.starts_with("the graph asks for 'decoder_input_ids', which no text gives"),
+            reason
+                .starts_with("the graph asks for 'decoder_input_ids', which the tokenizer does not produce"),
             "{reason}"
         );
         let reason = for_inputs(&[input("input_ids", DataType::Int32, false)], 0).unwrap_err();

@@ -173,7 +173,7 @@ impl FieldList {
             return Ok(());
         }
         Err(format!(
-            "{file} has {}, which Starling does not support; remove a field only if it does not change the answers in \
+            "{file} has {}, which Starling does not support; remove a field only if it does not change the predictions in \
              Python",
             refused.join(", ")
         ))

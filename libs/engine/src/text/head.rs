@@ -208,7 +208,7 @@ fn graph_output(outputs: &[TensorSpec], classifies: bool) -> Result<GraphOutput,
     let names = || outputs.iter().map(|output| output.name.as_str()).collect::<Vec<_>>().join(", ");
     let found = found.ok_or_else(|| {
         format!(
-            "none of the graph's outputs answers a text: {}; copied to another folder, the .onnx file is served as it is",
+            "none of the graph's outputs is an embedding or a score: {}; copied to another folder, the .onnx file is served as it is",
             names()
         )
     })?;
@@ -248,8 +248,8 @@ mod tests {
             (&["token_embeddings", "sentence_embedding"], false, Ok(OfTexts(1))),
             (&["output_0"], false, Ok(States(0))),
             (&["logits"], true, Ok(OfTexts(0))),
-            (&["logits"], false, Err("none of the graph's outputs answers a text: logits")),
-            (&["a", "b"], false, Err("none of the graph's outputs answers a text: a, b")),
+            (&["logits"], false, Err("none of the graph's outputs is an embedding or a score: logits")),
+            (&["a", "b"], false, Err("none of the graph's outputs is an embedding or a score: a, b")),
         ] {
             let spec = |name: &&str| TensorSpec {
                 name: (*name).to_owned(),

@@ -19,7 +19,7 @@ impl Pooling {
             None => config.map(modes_of).unwrap_or_default(),
         };
         match modes[..] {
-            [] => Err("the folder does not say how its vectors are made of the tokens; push it with --pooling mean, \
+            [] => Err("the folder does not specify how its vectors are made of the tokens; push it with --pooling mean, \
                        cls, max or lasttoken, as the model's own page says"
                 .to_owned()),
             [mode] => Self::named(mode).ok_or_else(|| {

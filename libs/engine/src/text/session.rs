@@ -351,7 +351,7 @@ impl TextModel {
             return Err(format!("a text has the added token {id}, for which the model has no embedding"));
         }
         if tokens.ids.is_empty() {
-            return Err("a text without a word cannot be answered by this model".to_owned());
+            return Err("this model cannot process a text without any words".to_owned());
         }
         if let Some(counter) = self.texts_cut.as_ref()
             && tokens.was_cut

@@ -202,7 +202,7 @@ fn folders_that_cannot_be_served_say_what_to_do_before_they_are_sent() {
         let whole = fs::read(&weights).unwrap();
         fs::write(&weights, &whole[..whole.len() / 2]).unwrap();
     });
-    assert!(half.contains("model.safetensors is cut off: it has 3072 of 6144 bytes"), "{half}");
+    assert!(half.contains("model.safetensors is truncated: it has 3072 of 6144 bytes"), "{half}");
     let other_labels = refusal("labels", &|folder| {
         replace(&folder.join("config.json"), "\"2\": \"praise\"", "\"2\": \"praise\", \"3\": \"threat\"");
     });

@@ -149,7 +149,7 @@ impl DirectClient {
             }
             FrameKind::Leaving => state.is_leaving = true,
             FrameKind::Hello | FrameKind::Welcome | FrameKind::Request | FrameKind::Cancel => {
-                return Some(CloseReason::Frame(format!("{:?} is not for the one who asks", frame.kind)));
+                return Some(CloseReason::Frame(format!("a client does not accept {:?} frames", frame.kind)));
             }
         }
         (state.is_leaving && state.waiting.is_empty()).then_some(CloseReason::Closed)
@@ -185,7 +185,7 @@ async fn greet(
     match answer.kind {
         FrameKind::Welcome => Ok(Connection { reader, writer }),
         FrameKind::Refusal => Err(CloseReason::Refused(refusal(answer.body)?.text)),
-        other => Err(CloseReason::Frame(format!("{other:?} answers no greeting"))),
+        other => Err(CloseReason::Frame(format!("{other:?} is not a valid response to the handshake"))),
     }
 }
 
@@ -218,7 +218,7 @@ impl PendingCall {
         let reply = (&mut self.reply).await;
         self.is_settled = true;
         let unreadable =
-            |error: String| InferError::Unavailable(format!("its answer cannot be read: {error}"));
+            |error: String| InferError::Unavailable(format!("its response cannot be read: {error}"));
         match reply {
             Ok(DirectFrame { kind: FrameKind::Answer, body, .. }) => {
                 ForwardResponse::decode(body).map_err(|error| unreadable(error.to_string()))

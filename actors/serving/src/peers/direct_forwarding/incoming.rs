@@ -36,7 +36,9 @@ impl FrameReader {
             self.read_more().await?;
         }
         if self.read.split_to(mark.len()) != mark {
-            return Err(CloseReason::Frame("it does not begin as one".to_owned()));
+            return Err(CloseReason::Frame(
+                "the connection does not start with the expected prefix".to_owned(),
+            ));
         }
         Ok(())
     }

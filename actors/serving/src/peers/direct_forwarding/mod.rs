@@ -35,11 +35,11 @@ enum CloseReason {
     Io(#[from] std::io::Error),
     #[error("the peer closed the connection of forwarded requests")]
     Closed,
-    #[error("the peer sent what is no frame of forwarded requests: {0}")]
+    #[error("the peer sent an invalid frame on the connection for forwarded requests: {0}")]
     Frame(String),
     #[error("the peer refused the connection of forwarded requests: {0}")]
     Refused(String),
-    #[error("the peer did not greet within {GREETING_TIMEOUT:?}")]
+    #[error("the peer did not complete the handshake within {GREETING_TIMEOUT:?}")]
     Silent,
     #[error("it cannot be reached from this node any more")]
     Gone,

@@ -69,7 +69,7 @@ impl DirectPool {
     async fn keep(self: Arc<Self>, core: usize, peer: Replica) {
         let node_id = peer.node_id;
         let over = self.open_and_run(core, &peer).await;
-        tracing::debug!(peer = %node_id, %over, "requests are forwarded to it the ordinary way for now");
+        tracing::debug!(peer = %node_id, %over, "requests are forwarded to this peer over gRPC for now");
         let Some(ways) = self.cores.get(core) else { return };
         if peer.load.lost.is_cancelled() {
             ways.lock().remove(&node_id)

@@ -42,7 +42,9 @@ pub(crate) async fn serve<A>(
         CloseReason::Closed | CloseReason::Io(_) => {
             tracing::debug!(reason = %over, "a connection from a peer has ended")
         }
-        over => tracing::warn!(reason = %over, "a connection of forwarded requests was given up"),
+        over => {
+            tracing::warn!(reason = %over, "a connection of forwarded requests was closed after an error")
+        }
     }
 }
 
@@ -81,7 +83,7 @@ where
                         running.begin(id, Reply { outgoing: Arc::clone(&outgoing), id, is_sent: false }, answer(request), read);
                     }
                     FrameKind::Cancel => running.cancel(id),
-                    other => return Err(CloseReason::Frame(format!("{other:?} is not for the one who answers"))),
+                    other => return Err(CloseReason::Frame(format!("a server does not accept {other:?} frames"))),
                 }
             }
             () = end.cancelled(), if !is_leaving => {
@@ -104,7 +106,7 @@ async fn welcome(
     incoming.expect(&FORWARDING_MARK).await?;
     let DirectFrame { kind, body, .. } = incoming.next().await?;
     if kind != FrameKind::Hello {
-        return Err(CloseReason::Frame(format!("{kind:?} is no greeting")));
+        return Err(CloseReason::Frame(format!("expected a handshake, got {kind:?}")));
     }
     let hello = ForwardHello::decode(body).map_err(|error| CloseReason::Frame(error.to_string()))?;
     let from = hello.from.to_string();
@@ -176,7 +178,7 @@ impl Reply {
         let answer = answer.and_then(|response| match response.encoded_len() {
             bytes if bytes <= FORWARD_BYTES_MAX => Ok(framed(FrameKind::Answer, self.id, &response)),
             bytes => Err(InferError::Internal(format!(
-                "the answer has {bytes} bytes and {FORWARD_BYTES_MAX} can be sent between nodes; ask for fewer outputs"
+                "the response has {bytes} bytes, but only {FORWARD_BYTES_MAX} can be sent between nodes; ask for fewer outputs"
             ))),
         });
         let frame = answer.unwrap_or_else(|error| framed(FrameKind::Refusal, self.id, &to_refusal(&error)));
@@ -189,7 +191,7 @@ impl Drop for Reply {
         if !self.is_sent {
             // The core is shutting down or the task panicked. If the peer cancelled the request, it ignores
             // this answer.
-            self.send_once(Err(InferError::Unavailable("the request was given up there".to_owned())));
+            self.send_once(Err(InferError::Unavailable("the request was aborted on the peer".to_owned())));
         }
     }
 }

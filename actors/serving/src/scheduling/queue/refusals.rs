@@ -36,7 +36,7 @@ pub(super) fn not_in_time(model: &str, too_short: DeadlineTooShort) -> InferErro
 
 pub(super) fn displaced(model: &str, retry_after: Duration) -> InferError {
     let text = format!(
-        "the queue of model '{model}' is full and a more urgent request has taken the place of this one; try again later"
+        "the queue of model '{model}' is full and a more urgent request has displaced this one; try again later"
     );
     overloaded(Overload::Displaced, text, retry_after)
 }

@@ -22,7 +22,7 @@ impl TrafficStore {
     /// Reads the file. Blocks.
     pub(crate) fn open(file: PathBuf) -> Self {
         let history = read(&file).unwrap_or_else(|error| {
-            tracing::warn!(%error, file = %file.display(), "plots begin anew, for their file cannot be read");
+            tracing::warn!(%error, file = %file.display(), "cannot read the traffic history, so plots start empty");
             TrafficHistory::default()
         });
         Self { history: Mutex::new(history), file: Mutex::new(file) }
@@ -51,7 +51,7 @@ impl TrafficStore {
             history.to_file()
         };
         if let Err(error) = write(&file, &pieces) {
-            tracing::warn!(%error, file = %file.display(), "plots will lack the last minutes after a restart");
+            tracing::warn!(%error, file = %file.display(), "cannot save the traffic history, so a restart will lose the last minutes of plots");
         }
     }
 }

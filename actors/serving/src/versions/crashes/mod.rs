@@ -15,7 +15,7 @@ pub(crate) use marker::CrashSuspect;
 pub(crate) fn watch(file: &Path) -> CrashHistory {
     let history = CrashHistory::open(file);
     if let Err(error) = marker::install(file) {
-        tracing::warn!(%error, file = %file.display(), "what ends this process will not be known to the next");
+        tracing::warn!(%error, file = %file.display(), "cannot record crashes, so a version that crashes this process will be loaded again at once");
     }
     history
 }

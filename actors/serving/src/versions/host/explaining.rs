@@ -85,7 +85,7 @@ fn no_time(version: &ServedVersion) -> InferError {
         _ => "requests go first",
     };
     InferError::DeadlineExceeded(format!(
-        "the answer of model '{}' was not explained by the deadline, because {cause}",
+        "the prediction of model '{}' was not explained by the deadline, because {cause}",
         version.model()
     ))
 }
@@ -117,7 +117,7 @@ fn explain_here(
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .build()
-        .map_err(|error| InferError::Internal(format!("no answer can be explained: {error}")))?;
+        .map_err(|error| InferError::Internal(format!("no prediction can be explained: {error}")))?;
     let run_alone = |rows: CheckedRequest| runtime.block_on(run_last(version, rows, deadline));
     let mut run = |rows: CheckedRequest| match version.plan.kind {
         kind if kind.needs_python() => unless_halted(version, explainer, || run_alone(rows)),

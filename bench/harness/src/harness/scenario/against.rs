@@ -18,7 +18,7 @@ const CASES: [(&str, usize); 7] =
     [("tiny", 1), ("tiny", 16), ("tiny", 64), ("mlp", 16), ("mlp", 64), (FORWARDED, 1), (FORWARDED, 16)];
 
 pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
-    let other = bench.against.as_deref().context("it takes another build: --against BINARY")?;
+    let other = bench.against.as_deref().context("this scenario needs another build: --against BINARY")?;
     let mut other = Starling::start_build(bench, other, NODES)?;
     let mut this = Starling::start(bench, NODES)?;
     let theirs = entries(bench, &mut other, "the other build")?;

@@ -88,7 +88,7 @@ async fn decide(
                 answer.parameters.get("starling_decision").and_then(|said| said.parameter_choice.clone());
             match said {
                 Some(ParameterChoice::StringParam(decision)) => Ok(decision),
-                _ => Err(anyhow::anyhow!("the answer has no decision")),
+                _ => Err(anyhow::anyhow!("the response has no decision")),
             }
         }
     });

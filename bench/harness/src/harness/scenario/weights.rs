@@ -76,7 +76,7 @@ async fn routes_by(
         let answer = node.model_infer(request.clone()).await?.into_inner();
         let said = answer.parameters.get("starling_epoch").and_then(|said| said.parameter_choice.as_ref());
         let Some(ParameterChoice::Int64Param(seen)) = said else {
-            return Err(anyhow::anyhow!("the answer has no epoch"));
+            return Err(anyhow::anyhow!("the response has no epoch"));
         };
         if u64::try_from(*seen).context("an epoch below 0")? >= epoch {
             return Ok(());

@@ -59,4 +59,4 @@ def relink(place: str) -> None:
         for name in (minor, "python3", "python"):
             os.symlink(program, aside)
             os.replace(aside, os.path.join(place, "bin", name))
-        print(f"The interpreter of {place} is gone, so it now uses {program}.")
+        print(f"The interpreter of {place} no longer exists, so it now uses {program}.")

@@ -95,11 +95,11 @@ def refuse_code(name: str, logged: str | None) -> None:
     if logged:
         cure = versions.cure("Python", logged, versions.PYTHON)
     else:
-        cure = f"Save it again with Python {versions.PYTHON}, or name its version in a file .python-version beside it"
+        cure = f"Save it again with Python {versions.PYTHON}, or name its version in a file .python-version next to it"
         cure += "" if versions.installs else f" and {versions.LET_INSTALL}"
     if Version.read().registered is None:
         raise NotServable(f"{fault}. {cure}")
-    versions.warn(f"The answers of this version may be wrong, because {fault}. {cure}.")
+    versions.warn(f"The predictions of this version may be wrong, because {fault}. {cure}.")
 
 
 def pieces(path: str) -> Iterator[bytes]:

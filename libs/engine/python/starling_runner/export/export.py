@@ -53,8 +53,9 @@ ADVICE_SECONDS = 2
 SEARCHES = {f"sklearn.{name}SearchCV" for name in ("Grid", "Randomized", "HalvingGrid", "HalvingRandom")}
 
 TIES_AT_THRESHOLDS = (
-    "Histogram boosting splits at values of its training rows, and the native engine rounds a projection otherwise than "
-    "scikit-learn. For a row that equals a training row, rounding may decide a tie; `--engine python` rounds as the library."
+    "Histogram boosting splits at values of its training rows, and the native engine rounds a projection differently "
+    "from scikit-learn. For a row that equals a training row, rounding may decide a tie; "
+    "`--engine python` rounds as the library."
 )
 
 # By the class of a pickled object.

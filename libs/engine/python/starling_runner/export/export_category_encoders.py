@@ -22,7 +22,7 @@ def encoded(encoder: Any, rows: Rows, expands: bool) -> Sequence[Value]:
             raise Prevented(f"it has `{setting}`")
     for setting in ("handle_unknown", "handle_missing"):
         if not isinstance(getattr(encoder, setting), str):
-            raise Prevented(f"it has a `{setting}` that is no string")
+            raise Prevented(f"it has a `{setting}` that is not a string")
     columns = NamedColumns(encoder, rows, functools.partial(encoder.transform, override_return_df=True))
     if expands:
         made = {entry["col"]: entry["mapping"].columns for entry in encoder.mapping}

@@ -11,8 +11,9 @@ from .export_rows import FINITE, Rows, dtype_of
 from .plan_file import Prevented
 
 TIES_AT_EDGES = (
-    "The edges of bins can be values of training rows, and the native engine rounds a projection otherwise than "
-    "scikit-learn. For a row that equals a training row, rounding may decide a tie; `--engine python` rounds as the library."
+    "The edges of bins can be values of training rows, and the native engine rounds a projection differently from "
+    "scikit-learn. For a row that equals a training row, rounding may decide a tie; "
+    "`--engine python` rounds as the library."
 )
 
 

@@ -146,7 +146,9 @@ class Trials:
             for at, slot in found.keys() | again.keys():
                 numbers = [repr(one.get((at, slot), 0.0)) for one in (found, again)]
                 if slot_for(owners[at], slot) == slot and numbers[0] != numbers[1]:
-                    raise Prevented(f"it reads its {self.inputs.name(owners[at])} differently if another row has a gap")
+                    raise Prevented(
+                        f"it reads its {self.inputs.name(owners[at])} differently if another row has a missing value"
+                    )
         tables: dict[int, list[Any]] = {at: [] for at in owners}
         for (at, slot), number in found.items():
             tables[at].append([slot, number])

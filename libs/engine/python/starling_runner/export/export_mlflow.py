@@ -40,5 +40,5 @@ def add_signature(runs: Any, inputs: Inputs) -> None:
             # Any other number arrives as float64, which MLflow does not convert to integers.
             lookup["integers"] = [float(numpy.iinfo(dtype).min), float(numpy.iinfo(dtype).max)]
         elif is_accepted(place, numpy.array([math.nan, 1.0])):
-            raise Prevented(f"MLflow accepts a gap in its {inputs.name(place)} only if another row has none")
+            raise Prevented(f"MLflow accepts a missing value in its {inputs.name(place)} only if another row has none")
         inputs.add(lookup)

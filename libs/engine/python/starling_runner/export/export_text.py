@@ -68,12 +68,12 @@ def text_column(rows: Rows) -> int:
     """The engine gives a vectorizer the texts of a request, and an empty one for a gap."""
     [value, *others] = rows.values
     if others or rows.example.ndim != 1 or value != Value(value.column) or not rows.inputs.is_text(value.column):
-        raise Prevented("it gets something else than one input of texts")
+        raise Prevented("it gets something other than one input of texts")
     if rows.inputs.is_computed(value):
         raise Prevented("it gets its texts from own code")
     [gap] = rows.given({value.column: text_tensor([math.nan])})
     if not isinstance(gap, str) or gap:
-        raise Prevented(f"it gets no empty text for a gap in its {rows.inputs.name(value.column)}")
+        raise Prevented(f"it gets no empty text for a missing value in its {rows.inputs.name(value.column)}")
     return value.column
 
 

@@ -287,8 +287,8 @@ def xgboost_texts(
         fitting = [cell for cell in known - set(categories) if len(cell) == end - begin and cell.startswith(text)]
         if len(text) < end - begin and len(fitting) != 1:
             raise NotServable(
-                f"XGBoost has stored the categories of '{name}' incompletely, because some are not ASCII; give a sample "
-                f"that has all of them, or {STATE_THEM}"
+                f"XGBoost has stored the categories of '{name}' incompletely, because some are not ASCII; give a "
+                f"sample that has all of them, or {STATE_THEM}"
             )
         categories.append(text if len(text) == end - begin else fitting[0])
     return categories
@@ -307,7 +307,7 @@ def load_lightgbm(file: str, version: Version) -> Estimator:
     if "\npandas_categorical:" not in text and (
         not has_end or last_line and "pandas_categorical".startswith(last_line)
     ):
-        doubts.append("the LightGBM model is damaged: the file is cut off; save or copy it again")
+        doubts.append("the LightGBM model is corrupt: the file is truncated; save or copy it again")
         if version.registered is None:
             raise NotServable(doubts[0])
     if "\naverage_output" in text and "\nend of trees" not in text:
@@ -322,7 +322,7 @@ def load_lightgbm(file: str, version: Version) -> Estimator:
     if version.registered is not None and not stated_categories(names):
         lists = booster.pandas_categorical or []
         if lightgbm_has_rival(lists, lightgbm_infos(booster)[1]):
-            doubts.append(f"it does not say which features its pandas categories belong to; {STATE_THEM}")
+            doubts.append(f"it does not specify which features its pandas categories belong to; {STATE_THEM}")
     return Estimator(
         booster,
         booster.predict,
@@ -424,7 +424,7 @@ def lightgbm_category_places(booster: Any, lists: list[list[Any]], texts: Sequen
     if len(places) != len(lists) or not all(map(has_these_codes, places, lists)) or is_in_doubt:
         first = ", ".join(repr(categories[0]) for categories in lists if categories)
         raise NotServable(
-            f"it does not say which features have its lists of `pandas_categorical`, which begin with {first}. If "
+            f"it does not specify which features have its lists of `pandas_categorical`, which begin with {first}. If "
             f"they are texts, {SAMPLE_NEEDED}; otherwise {STATE_THEM}"
         )
     return places

@@ -104,7 +104,7 @@ def needed_for(wanted: Sequence[str], stated: Sequence[Stated], next_name: str) 
 def names_of_sample() -> list[str]:
     names = [str(label) for label in getattr(samples.read(lambda *_: None), "columns", ())]
     if not names:
-        raise NotServable(f"nothing tells the names and the order of all its columns; {SAMPLE_NEEDED}")
+        raise NotServable(f"the names and the order of its columns are unknown; {SAMPLE_NEEDED}")
     return names
 
 

@@ -56,5 +56,5 @@ def check_positions(given: Sequence[str], taken: Sequence[str], step: str, versi
                 f"the step '{step}' does not get all the names that it was trained with, and would take the column "
                 f"'{ours}' for '{theirs}'; if the columns were renamed between the steps, {step_links.USE_CODE}"
             )
-            version.refuse_or_warn(fault, f"The model's answers may be wrong, because {fault}.")
+            version.refuse_or_warn(fault, f"The model's predictions may be wrong, because {fault}.")
             return

@@ -10,7 +10,7 @@ from typing import Any
 FOLDERS_MAX = 10_000
 OF_NOTEBOOK = (
     "; a pickle does not hold the classes and functions of the notebook or script that wrote it: move them into a "
-    "module beside it, import them from there, save it again, and push the folder that has both; or save it with "
+    "module next to it, import them from there, save it again, and push the folder that has both; or save it with "
     "cloudpickle"
 )
 OF_MISSING_FILE = "; the version does not have this file: push it with the model, and open it by a relative path"
@@ -38,7 +38,7 @@ def for_missing_module(error: ModuleNotFoundError, model: str, remedy: str) -> s
     """`model` is the model's folder. `remedy` says how to get a package."""
     if found := places_of(error.name or "", model):
         return f"; the model's folder has it as {found[0]}: move that to the top of the folder, or into src/"
-    return f"; if it is your own code, put it beside the model and push the folder that has both; otherwise {remedy}"
+    return f"; if it is your own code, put it next to the model and push the folder that has both; otherwise {remedy}"
 
 
 def places_of(name: str, model: str) -> list[str]:

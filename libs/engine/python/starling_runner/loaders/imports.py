@@ -154,8 +154,8 @@ class OwnCode:
         for place, names in outside.items():
             versions.warn(
                 f"The model imports {versions.some_of(names)} from {place}, which is neither in the version nor an "
-                "installed release, so its answers change with that code. Put the code into the model's folder or its "
-                f"{SOURCE_FOLDER}/, and push that folder."
+                "installed release, so its predictions change with that code. Put the code into the model's folder or "
+                f"its {SOURCE_FOLDER}/, and push that folder."
             )
 
     def is_found_only_here(self, name: str, file: str) -> bool:

@@ -31,11 +31,11 @@ def with_categories(matrix: Any, name: str, places: list[int], version: Version)
     types = getattr(matrix, "dtypes", None)
     if types is None or any(types.iloc[place].name != "category" for place in places):
         fault = (
-            f"the step '{name}' was trained with categories of pandas, and would take the plain values that it gets for "
-            "their codes"
+            f"the step '{name}' was trained with categories of pandas, and would take the plain values that it gets "
+            "for their codes"
         )
         cure = "convert those columns in a model.py"
-        version.refuse_or_warn(f"{fault}; {cure}", f"The model's answers may be wrong, because {fault}; {cure}.")
+        version.refuse_or_warn(f"{fault}; {cure}", f"The model's predictions may be wrong, because {fault}; {cure}.")
     return matrix
 
 

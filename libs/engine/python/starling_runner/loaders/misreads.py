@@ -16,7 +16,7 @@ def check(loaded: Loaded, kind: str, version: Version) -> None:
     for fault in dict.fromkeys(filter(None, map(fault_of, parts_of(loaded)))):
         both = versions.differing.get(LIBRARY)
         cure = versions.cure(LIBRARY, *both) if both else f"Train it again with the installed {LIBRARY}"
-        warning = f"The model's answers may be wrong, because {fault}. {cure}."
+        warning = f"The model's predictions may be wrong, because {fault}. {cure}."
         if kind == "code":
             # The code may never call the object.
             versions.warn(warning)

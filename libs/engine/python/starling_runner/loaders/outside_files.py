@@ -45,9 +45,9 @@ class OutsideFiles:
             path for path in self.read if not is_in(os.path.realpath(path), self.root) and is_outside(path)
         ):
             versions.warn(
-                f"The model reads {versions.some_of(outside)}, which is not in the version, so its answers change with "
-                "that file, and other nodes may lack it. Put it into the model's folder, and open it by a path that is "
-                "relative to the code."
+                f"The model reads {versions.some_of(outside)}, which is not in the version, so its predictions change "
+                "with that file, and other nodes may lack it. Put it into the model's folder, and open it by a path that "
+                "is relative to the code."
             )
 
 

@@ -87,8 +87,8 @@ def checked(
         )
     if differing:
         warnings.append(
-            f"the model answers otherwise for the categories that it has learned in {names(differing)} than for their "
-            "values in a request; give a sample with the types of the training data, or convert them in a model.py"
+            f"the model predicts differently for the categories that it has learned in {names(differing)} than for "
+            "their values in a request; give a sample with the types of the training data, or convert them in a model.py"
         )
         return replace(loaded, warnings=warnings, misread=differing)
     return replace(loaded, warnings=warnings, reference_rows=comparison.tensors(varied, range(count)) if count else ())

@@ -102,7 +102,7 @@ def read_steps(stated: Sequence[dict[str, Any]], version: Version) -> tuple[list
         file, key = one["file"], one["key"]
         if not file and key in matrix_forms.BY_NAME:
             if form or place in (0, len(stated) - 1):
-                raise NotServable("`dense` and `sparse` must each stand between two saved steps")
+                raise NotServable("`dense` and `sparse` must each be between two saved steps")
             form = key
             continue
         if not file:

@@ -113,7 +113,7 @@ def compare(runs: Any, expected: Predictions, kind: str, follows_a_model: bool) 
     differing: set[int] = set()
     for column, cells in expected.columns.items():
         if column not in known:
-            text = f"{expected.file} has a column that is no output of the model"
+            text = f"{expected.file} has a column that is not an output of the model"
             advice = f"it may have {versions.some_of(list(known))}, and needs a header, but no index"
             raise Unusable(f"{text}, '{column}'; {advice}", f"{text}; {advice}")
         name, found = known[column]
@@ -125,9 +125,9 @@ def compare(runs: Any, expected: Predictions, kind: str, follows_a_model: bool) 
             earlier = "that the earlier steps and their options are those of the training, " if follows_a_model else ""
             cures = "".join(f". {versions.cure(library, *both)}" for library, both in versions.differing.items())
             raise Misfit(
-                f"its output '{name}' differs from the training predictions in {len(wrong)} of {rows} rows, first in row "
-                f"{wrong[0] + 1}; check {earlier}that no step is missing or out of order, that no number was rounded or "
-                "written with a decimal comma, and that the sample has the rows as "
+                f"its output '{name}' differs from the training predictions in {len(wrong)} of {rows} rows, first in "
+                f"row {wrong[0] + 1}; check {earlier}that no step is missing or out of order, that no number was rounded "
+                "or written with a decimal comma, and that the sample has the rows as "
                 f"they were before any step{versions.writers()}{cures}"
             )
     if differing:

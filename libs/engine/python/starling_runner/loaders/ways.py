@@ -57,7 +57,7 @@ def new_ways(
             return for_rows(base, one, version, sample, tries)
         features = one.features(())
         if features is None or one.takes == "records" and len(features) > KEYS_MAX:
-            raise NotServable(f"it does not say how many features it takes; {SAMPLE_NEEDED}")
+            raise NotServable(f"it does not specify how many features it takes; {SAMPLE_NEEDED}")
         if version.has_older_nodes and version.registered is None:
             features = [replace(feature, is_dropped=False) for feature in features]
         advised = replace(base, advice=f"it takes more than numbers; {SAMPLE_NEEDED}", is_sample_made_up=True)
@@ -219,5 +219,5 @@ def as_registered(base: Loaded, estimator: Estimator) -> Loaded:
     texts = {sample.columns[place]: "category" for place in text_places(sample)} if is_lightgbm else {}
     if not texts:
         return replace(base, samples=[sample])
-    doubt = "it has no stored categories, so LightGBM numbers the texts anew in each call"
+    doubt = "it has no stored categories, so LightGBM numbers the texts again in each call"
     return replace(base, samples=[sample], predict=lambda rows: base.predict(rows.astype(texts)), doubt=doubt)

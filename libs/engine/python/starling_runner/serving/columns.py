@@ -151,7 +151,7 @@ class Column:
             return json.loads(text) if self.kind == "json" else self.time(text)
         except (ValueError, OverflowError) as error:
             wanted = "JSON" if self.kind == "json" else f"a {self.kind} in ISO 8601"
-            raise WrongInput(f"input '{self.label}' takes {wanted}, and this is none") from error
+            raise WrongInput(f"input '{self.label}' takes {wanted}, and this value is not one") from error
 
     def time(self, text: str) -> Any:
         """Parses each value by itself, so that no row decides how another one is read."""

@@ -65,8 +65,9 @@ impl ShapeProfile {
     ) -> Result<Self, String> {
         for (name, range) in given {
             let input = inputs.iter().find(|input| input.name == *name);
-            let declared =
-                &input.ok_or_else(|| format!("shapes has '{name}', which is no input of the model"))?.shape;
+            let declared = &input
+                .ok_or_else(|| format!("shapes has '{name}', which is not an input of the model"))?
+                .shape;
             if !range.fits(declared) {
                 return Err(format!("shapes for '{name}' does not fit the input's shape {declared:?}"));
             }

@@ -93,7 +93,7 @@ fn unknown_missing_and_repeated_inputs_are_named() {
     );
     let twice =
         raw_request(vec![(input("x", "FP32", &[1, 2]), &[0; 8]), (input("x", "FP32", &[1, 2]), &[0; 8])]);
-    assert_eq!(refusal(&signature(), twice), "inference input 'x' for model 'm' came twice");
+    assert_eq!(refusal(&signature(), twice), "inference input 'x' for model 'm' was sent twice");
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn a_negative_length_says_what_it_means_there() {
         assert_eq!(
             refusal(&signature(), request),
             format!(
-                "the shape {message} of input 'x' for model 'm' has a negative length; -1 in the metadata [-1,2] stands for any length, and a request says which"
+                "the shape {message} of input 'x' for model 'm' has a negative length; -1 in the metadata [-1,2] means any length, and a request must give the actual one"
             )
         );
     }
@@ -178,7 +178,7 @@ fn typed_contents_must_be_in_the_field_of_their_type_and_complete() {
     let wrong_field = InferTensorContents { int64_contents: vec![1, 2], ..InferTensorContents::default() };
     assert_eq!(
         refusal(&signature, typed_request(tensor(), wrong_field)),
-        "contents of FP32 input 'x' for model 'm' must be in fp32_contents, but int64_contents came"
+        "contents of FP32 input 'x' for model 'm' must be in fp32_contents, but int64_contents was sent"
     );
     let two_fields = InferTensorContents {
         fp32_contents: vec![1.0, 2.0],
@@ -187,7 +187,7 @@ fn typed_contents_must_be_in_the_field_of_their_type_and_complete() {
     };
     assert_eq!(
         refusal(&signature, typed_request(tensor(), two_fields)),
-        "contents of FP32 input 'x' for model 'm' must be in fp32_contents, but fp64_contents came"
+        "contents of FP32 input 'x' for model 'm' must be in fp32_contents, but fp64_contents was sent"
     );
     let too_few = InferTensorContents { fp32_contents: vec![1.0], ..InferTensorContents::default() };
     assert_eq!(

@@ -74,7 +74,7 @@ async fn a_file_that_is_no_model_or_another_one_is_refused_with_the_reason() {
     let error = load_file("truncated").await.err().unwrap().to_string();
     assert_eq!(
         error,
-        "version 1 of model 'matmul' cannot be loaded: the file is cut off: it ends after 1085 bytes, within a part of the model that goes on to byte 2165; copy or download it again"
+        "version 1 of model 'matmul' cannot be loaded: the file is truncated: it ends after 1085 bytes, within a part of the model that goes on to byte 2165; copy or download it again"
     );
     let error = load_file("identity_int64").await.err().unwrap().to_string();
     assert_eq!(

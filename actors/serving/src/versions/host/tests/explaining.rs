@@ -63,7 +63,7 @@ async fn an_explanation_for_which_requests_leave_no_time_says_so() {
     let refused = version.explain(explainer, &slow(30), 0, deadline).await.unwrap_err();
     assert_eq!(
         refused.to_string(),
-        "the answer of model 'slow_loop' was not explained by the deadline, because requests go first"
+        "the prediction of model 'slow_loop' was not explained by the deadline, because requests go first"
     );
     running.abort();
 }

@@ -28,7 +28,7 @@ def first_row(real: Any) -> list[Any]:
 
 def shaped_like(real: Any, cells: list[Cell], rows: str) -> Table:
     kind = "sparse" if hasattr(real, "toarray") else KINDS.get(type(real), "")
-    require(kind and real.ndim in (1, 2), "passes something else than a DataFrame or a matrix between its steps")
+    require(kind and real.ndim in (1, 2), "passes something other than a DataFrame or a matrix between its steps")
     labels = labels_of(real.columns) if kind == "frame" else [real.name] if kind == "series" else []
     return Table(kind, cells, labels, rows, real.ndim)
 

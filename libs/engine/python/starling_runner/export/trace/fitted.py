@@ -120,7 +120,7 @@ def invoke(model: Any, method: str, given: Any, /) -> Table:
     table = given if isinstance(given, Table) else array(given)
     table = replace(table, columns=[cell.copy() for cell in table.cells])
     require_own_row(table)
-    require(table.rows != "none" and table.ndim == 2, "gives a fitted object something else than a table or a matrix")
+    require(table.rows != "none" and table.ndim == 2, "gives a fitted object something other than a table or a matrix")
     require(not any(cell.node.reads_score for cell in table.cells), "gives one model the score of another")
     earlier = [effect.action for scope in trace.scopes for effect in scope.effects if effect.argument is not None]
     require(len(earlier) < CALLS_MAX, f"calls fitted objects more than {CALLS_MAX} times")

@@ -170,7 +170,7 @@ class Lowering:
     def rows_of(self, table: Table, example: list[Any], condition: Node = TRUE) -> Rows:
         """The rows that a library gets. Those that do not meet the condition give it the example, which it accepts."""
         types = {kind for cell in table.cells for kind in cell.types}
-        require(not {numpy.float32, object} <= types, "has float32 beside a column that may hold objects")
+        require(not {numpy.float32, object} <= types, "has float32 together with a column that may hold objects")
         values = [
             self.hand_over(cell, graph.where(condition, cell.node, constant(column[0])))
             for cell, column in zip(table.cells, example, strict=True)

@@ -323,4 +323,4 @@ def merge(choose: Choose, yes: Any, no: Any) -> Any:
         if yes is no and (yes is POSITION or is_plain(yes)):
             return yes
     require(not isinstance(yes, Each), OTHER_ROWS)
-    raise NeedsFork("gives an object that is no plain value, or results whose fields or lengths depend on the row")
+    raise NeedsFork("gives an object that is not a plain value, or results whose fields or lengths depend on the row")

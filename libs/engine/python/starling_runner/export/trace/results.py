@@ -11,7 +11,7 @@ from .cells import BOOLEANS, INTEGERS, Cell, Table, cell_of, is_scalar, kind_of,
 from .graph import Node, both, compute, constant, negation
 from .row_loops import for_each, iterate, list_of
 
-NO_TENSOR = "gives an output that is no number, text or list of them for each row"
+NO_TENSOR = "gives an output that is not a number, text or list of them for each row"
 
 
 def fields_of(answer: Any) -> dict[str, list[Cell]]:
