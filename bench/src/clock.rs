@@ -54,14 +54,14 @@ impl RunClock {
         self.end.fetch_min(as_nanos(self.now()), Ordering::Relaxed);
     }
 
-    /// Counts an answer to a request of the measurement. The measurement ends when the requested number is
+    /// Counts a response to a request of the measurement. The measurement ends when the requested number is
     /// reached.
     pub(crate) fn count_answer(&self) {
         self.count_down(&self.answers_left);
     }
 
-    /// Counts a failure. The measurement also ends after as many failures as answers were requested, since
-    /// there may be no answers at all.
+    /// Counts a failure. The measurement also ends after as many failures as responses were requested, since
+    /// there may be no responses at all.
     pub(crate) fn count_failure(&self) {
         self.count_down(&self.failures_left);
     }

@@ -36,7 +36,7 @@ pub enum BenchError {
         server: String,
         /// Name of the requested protocol.
         protocol: &'static str,
-        /// Description of the unexpected answer.
+        /// Description of the unexpected response.
         reason: String,
     },
     /// The limit of open files is reached.

@@ -103,7 +103,7 @@ pub struct LoadSeries {
 /// Result of one contestant in one round.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct RoundFigures {
-    /// Successful answers per second, or rows per second for a measurement without a server.
+    /// Successful responses per second, or rows per second for a measurement without a server.
     pub rate: f64,
     /// Median latency in microseconds; 0 without a server.
     pub p50_us: f64,

@@ -36,12 +36,12 @@ pub struct BenchProgress {
     pub elapsed: Duration,
     /// Whether the warm-up is still running.
     pub warming_up: bool,
-    /// Successful answers since the start, including the warm-up.
+    /// Successful responses since the start, including the warm-up.
     pub answered: u64,
     /// Failed requests, without those of the warm-up.
     pub failed: u64,
     pub in_flight: usize,
-    /// Median latency in the last complete slice; `None` if there are no answers yet.
+    /// Median latency in the last complete slice; `None` if there are no responses yet.
     pub p50_us: Option<f64>,
     /// 99th percentile of the latency in the last complete slice.
     pub p99_us: Option<f64>,
@@ -211,7 +211,7 @@ impl Drop for RunningBench {
     fn drop(&mut self) {
         self.clock.stop();
         for thread in self.threads.drain(..) {
-            // The error of a thread is ignored, since nobody waits for the result.
+            // The error of a thread is ignored, since no caller waits for the result.
             let _ = thread.join();
         }
     }

@@ -56,7 +56,7 @@ pub enum Spacing {
 pub enum EndCondition {
     /// Ends after this time, without the warm-up.
     After(Duration),
-    /// Ends after this number of answers or of failures, without the warm-up.
+    /// Ends after this number of responses or of failures, without the warm-up.
     Answers(u64),
 }
 

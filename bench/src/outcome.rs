@@ -9,15 +9,15 @@ use serde::Serialize;
 use crate::recorder::{Recorder, TimeSlice};
 use crate::server::ServerTimes;
 
-/// Result of a measurement. Latencies are those of successful answers, from the intended time of sending to
-/// the end of the answer.
+/// Result of a measurement. Latencies are those of successful responses, from the intended time of sending to
+/// the end of the response.
 #[derive(Debug, Clone, Serialize)]
 pub struct BenchResult {
     /// Duration of the measurement.
     pub seconds: f64,
-    /// Successful answers per second during the measurement.
+    /// Successful responses per second during the measurement.
     pub requests_per_second: f64,
-    /// Number of successfully answered requests of the measurement, including answers after its end.
+    /// Number of successfully answered requests of the measurement, including responses after its end.
     pub answered: u64,
     /// Number of failed requests of the measurement.
     pub failed: u64,
@@ -27,16 +27,16 @@ pub struct BenchResult {
     pub latency: Option<Latency>,
     /// Requests of an open loop that were sent more than a millisecond after the intended time.
     pub sent_late: u64,
-    /// Requests of an open loop that never had a free place among those in progress. Their latency would have
+    /// Requests of an open loop that never had a free slot among those in progress. Their latency would have
     /// been the longest.
     pub not_sent: u64,
     /// Longest delay between the intended time and the sending, for an open loop.
     pub lag_max_us: f64,
-    /// Processor time of the generator for each answer.
+    /// Processor time of the generator for each response.
     pub generator_cpu_us: f64,
     /// Results for each part of the measurement.
     pub timeline: Vec<TimelineSlice>,
-    /// Successful answers at any time, including the warm-up.
+    /// Successful responses at any time, including the warm-up.
     #[serde(skip)]
     pub answered_since_start: u64,
     /// Mean durations on the server during the measurement, if it reports them.
@@ -74,11 +74,11 @@ pub struct Latency {
 pub struct TimelineSlice {
     /// Seconds since the beginning of the measurement.
     pub at_seconds: f64,
-    /// Successful answers to requests that were meant to be sent in this slice.
+    /// Successful responses to requests that were scheduled to be sent in this slice.
     pub answered: u64,
-    /// Failed requests that were meant to be sent in this slice.
+    /// Failed requests that were scheduled to be sent in this slice.
     pub failed: u64,
-    /// Successful answers that arrived in this slice, whenever their requests were sent.
+    /// Successful responses that arrived in this slice, whenever their requests were sent.
     pub answers_come: u64,
     /// Failures that were noticed in this slice, whenever their requests were sent.
     pub failures_come: u64,
@@ -90,7 +90,7 @@ pub struct TimelineSlice {
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct SliceSum {
-    /// Successful answers to requests of these slices.
+    /// Successful responses to requests of these slices.
     pub answered: u64,
     /// Failed requests of these slices.
     pub failed: u64,

@@ -51,7 +51,7 @@ struct Panel<'a> {
 }
 
 /// Draws the whole document. The curves connect the measurements in the given order. Measurements without
-/// answers are left out of the latency plot.
+/// responses are left out of the latency plot.
 pub fn svg(title: &str, measurements: &[Labelled<'_>]) -> String {
     let panels =
         [latency_against_rate(measurements), rate_over_time(measurements), p99_over_time(measurements)];

@@ -25,12 +25,12 @@ pub(crate) struct FailureGroup {
 }
 
 /// A part of the timeline. Unless a field says otherwise, a request belongs to the slice in which it was
-/// meant to be sent.
+/// scheduled to be sent.
 #[derive(Debug, Clone)]
 pub(crate) struct TimeSlice {
     pub(crate) answered: u64,
     pub(crate) failed: u64,
-    /// Successful answers that arrived in this slice, whenever their requests were sent.
+    /// Successful responses that arrived in this slice, whenever their requests were sent.
     pub(crate) answers_come: u64,
     /// Requests whose failure was noticed in this slice.
     pub(crate) failures_come: u64,
@@ -38,20 +38,20 @@ pub(crate) struct TimeSlice {
     pub(crate) latencies: Histogram<u64>,
 }
 
-/// Counts and histograms. Requests that were meant for the warm-up are counted only in `answered_in_all`.
+/// Counts and histograms. Requests that were scheduled for the warm-up are counted only in `answered_in_all`.
 #[derive(Debug, Clone)]
 pub(crate) struct Recorder {
     slice: Duration,
     /// Answers at any time, for the live view.
     pub(crate) answered_in_all: u64,
-    /// Successful answers that arrived during the measurement.
+    /// Successful responses that arrived during the measurement.
     pub(crate) answered_in_window: u64,
-    /// Successful answers to requests of the measurement.
+    /// Successful responses to requests of the measurement.
     pub(crate) answered: u64,
     /// Failed requests of the measurement.
     pub(crate) failed: u64,
     pub(crate) failures: BTreeMap<ErrorCode, FailureGroup>,
-    /// Latencies in nanoseconds of successful answers to requests of the measurement.
+    /// Latencies in nanoseconds of successful responses to requests of the measurement.
     pub(crate) latencies: Histogram<u64>,
     pub(crate) slices: Vec<TimeSlice>,
     /// Requests of the measurement that were sent late.
@@ -81,7 +81,7 @@ impl Recorder {
         }
     }
 
-    /// Records the outcome of a request that was meant to be sent at `intended`.
+    /// Records the outcome of a request that was scheduled to be sent at `intended`.
     pub(crate) fn record(&mut self, clock: &RunClock, intended: Duration, outcome: Result<(), CallError>) {
         let now = clock.now();
         if clock.is_measured(now) {

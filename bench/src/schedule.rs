@@ -45,7 +45,7 @@ impl Iterator for SendSchedule {
 }
 
 fn exponential(random: &mut StdRng, mean: f64) -> f64 {
-    // The number lies in (0, 1], so its logarithm is finite.
+    // The number is in (0, 1], so its logarithm is finite.
     let uniform = 1.0 - random.random::<f64>();
     -uniform.ln() * mean
 }

@@ -153,7 +153,7 @@ async fn open_loop(
             // The semaphore is never closed, so this cannot fail.
             free_places.clone().acquire_owned().await.map_err(io::Error::other)
         };
-        // The end of the measurement also interrupts the wait for a free place.
+        // The end of the measurement also interrupts the wait for a free slot.
         let place = tokio::select! {
             biased;
             place = due => place?,
@@ -182,7 +182,7 @@ async fn open_loop(
         });
         turn = turn.wrapping_add(1);
     }
-    // These requests were meant for the measurement, but had no free place.
+    // These requests were scheduled for the measurement, but had no free slot.
     let left = schedule.take_while(|intended| !clock.is_over(*intended));
     let not_sent = left.filter(|intended| *intended >= clock.begin).count() as u64;
     task.record(|recorder| recorder.not_sent += not_sent);
@@ -225,7 +225,7 @@ fn count_not_sent(task: &ThreadTask, clock: &RunClock, intended: Duration) {
 /// Connections for the requests of an open loop.
 enum Pool {
     Grpc(Vec<GrpcConnection>),
-    /// The idle connections. The number of places limits their total number.
+    /// The idle connections. The number of slots limits their total number.
     Rest(Mutex<Vec<RestConnection>>),
 }
 

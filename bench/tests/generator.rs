@@ -168,7 +168,7 @@ fn connections_that_the_server_closes_politely_cost_no_request_and_no_pause() {
 
 #[test]
 fn a_request_that_was_not_looked_at_is_sent_again() {
-    // The REST server reads the request, and closes the connection without an answer.
+    // The REST server reads the request, and closes the connection without a response.
     let hangs_up_once: Behaviour =
         Arc::new(|request| if request == 5 { Reaction::HangUp } else { Reaction::Answer });
     let server = servers::rest(hangs_up_once);

@@ -70,8 +70,8 @@ impl RetryingClient {
         Self { targets, home, links, home_again_at: Instant::now() }
     }
 
-    /// Returns the answer, or the last failed attempt. Gives up if no node has answered for 20 seconds, or if
-    /// an error would be the same on every node. `missed` is called for each attempt that is followed by
+    /// Returns the response, or the last failed attempt. Gives up if no node has answered for 20 seconds, or
+    /// if an error would be the same on every node. `missed` is called for each attempt that is followed by
     /// another one.
     pub async fn infer(
         &mut self,

@@ -8,7 +8,7 @@ use tonic::{Code, Status};
 /// Cause of a retry or failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Cause {
-    /// Nobody listens at the address, so the request was never sent.
+    /// Nothing listens at the address, so the request was never sent.
     Refused,
     /// The connection was being closed before the request was written, or before the node read it. The node
     /// has not processed it, so it is sent again on a new connection to the same node.

@@ -24,7 +24,7 @@ const PROBE_LIMIT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone)]
 pub struct ClusterConfig {
-    /// Shortest and longest silence of the leader before an election. `None` for the defaults.
+    /// Minimum and maximum election timeout. `None` for the defaults.
     pub election_timeout: Option<(Duration, Duration)>,
     /// Whether links can be cut. The nodes then have separate loopback addresses.
     pub partitionable: bool,

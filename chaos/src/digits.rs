@@ -86,7 +86,7 @@ pub struct DigitPrediction {
 }
 
 impl DigitPrediction {
-    /// Reads an answer. An error names the missing field.
+    /// Reads a response. An error names the missing field.
     pub fn read(response: &ModelInferResponse) -> Result<Self> {
         let position = response
             .outputs

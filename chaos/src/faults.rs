@@ -10,7 +10,7 @@ use crate::cluster::{START_LIMIT, TestCluster};
 use crate::process::children;
 use crate::scenarios::SETTLE_LIMIT;
 
-/// A node that is silent for longer loses its parts and its partitions.
+/// A node that is unresponsive for longer loses its parts and its partitions.
 const SILENCE: Duration = Duration::from_secs(25);
 /// Index in the network, after the three nodes, of an external system such as a broker.
 pub const OUTSIDE: usize = 3;
@@ -25,7 +25,7 @@ pub enum JobFault {
     KillAll,
     /// Pauses a node for longer than the others wait for it.
     PauseNode,
-    /// Cuts off a node for as long. It continues to work, and its messages arrive afterwards.
+    /// Partitions a node for as long. It continues to work, and its messages arrive afterwards.
     CutOff,
 }
 

@@ -23,7 +23,7 @@ const LATENCY_DIGITS: u8 = 3;
 pub struct LoadConfig {
     /// Number of clients for each home node.
     pub workers_per_node: usize,
-    /// Pause between an answer and the next request.
+    /// Pause between a response and the next request.
     pub pause: Duration,
     /// Order of the images.
     pub draw: Draw,
@@ -101,7 +101,7 @@ pub struct LoadStats {
     pub client_latency: BTreeMap<(String, usize), ClientLatency>,
     /// Phases in the order in which they ended, with their durations.
     pub lasted: Vec<(String, Duration)>,
-    /// Largest epoch in an answer.
+    /// Largest epoch in a response.
     pub newest_epoch: u64,
 }
 
@@ -229,7 +229,7 @@ impl Load {
         lasted.push((ended, since.elapsed()));
     }
 
-    /// Changes the pause between an answer and the next request.
+    /// Changes the pause between a response and the next request.
     pub fn pause(&self, pause: Duration) {
         self.inner.pause_us.store(micros(pause), Ordering::Relaxed);
     }

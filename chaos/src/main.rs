@@ -1,5 +1,5 @@
-//! `starling-chaos` runs faults that a seed draws, or one of the fixed scenarios. It exits with 0 only if all
-//! checks have passed.
+//! `starling-chaos` runs random faults from a seed, or one of the fixed scenarios. It exits with 0 only if
+//! all checks have passed.
 
 use std::ops::RangeInclusive;
 use std::path::PathBuf;

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use self::dialler::{Dialler, Directory};
 
 const BUFFER_BYTES: usize = 64 * 1024;
-/// Most pieces of data that are on their way in one direction of a connection.
+/// Maximum number of chunks in flight in one direction of a connection.
 const PIECES_MAX: usize = 64;
 const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(50);
 

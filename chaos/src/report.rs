@@ -35,7 +35,7 @@ impl ChaosReport {
         claims.peek().is_some() && claims.all(|held| held)
     }
 
-    /// Each check in words, with its result.
+    /// The description of each check, with its result.
     pub fn checks(&self) -> impl Iterator<Item = (String, bool)> {
         let checks = self.findings.iter();
         checks.filter_map(|Finding { what, value, held }| Some((format!("{what}: {value}"), (*held)?)))

@@ -36,7 +36,7 @@ pub struct EventFields {
     /// Result of the rollout.
     #[serde(default)]
     pub ending: Option<String>,
-    /// Reason, for people.
+    /// Reason, for users.
     #[serde(default)]
     pub why: String,
     /// Ordinals of the versions with their parts per million.

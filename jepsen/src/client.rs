@@ -158,7 +158,7 @@ pub fn describe(status: &Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }
 
-/// Whether nobody listened at the address, so that the request was never sent.
+/// Whether nothing listened at the address, so that the request was never sent.
 pub fn was_never_sent(status: &Status) -> bool {
     let mut sources = std::iter::successors(status.source(), |error| (*error).source());
     sources.any(|error| {

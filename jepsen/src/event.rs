@@ -33,7 +33,7 @@ pub enum HistoryEvent {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunHeader {
     pub seed: u64,
-    /// The settings of the run, for people.
+    /// The settings of the run, for users.
     pub description: String,
     /// Whether the history lists every fault. It does not if the user causes them.
     pub has_schedule: bool,
@@ -42,14 +42,14 @@ pub struct RunHeader {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ModelRole {
-    /// Every node holds all of its versions during the whole run.
+    /// Every node holds all versions of the model during the whole run.
     #[default]
     Everywhere,
     /// New versions are deployed all the time.
     Deployed,
-    /// One node holds it, and the others forward their requests.
+    /// One node holds the model, and the others forward their requests.
     OneReplica,
-    /// Every node holds it, and a bandit divides its traffic by the rewards.
+    /// Every node holds the model, and a bandit divides its traffic by the rewards.
     Bandit,
 }
 
@@ -114,7 +114,7 @@ pub struct StatusEvent {
     pub node: usize,
     pub called_ns: u64,
     pub returned_ns: u64,
-    /// Without findings and without an error, it said "nothing is wrong".
+    /// Without findings and without an error, it reported "nothing is wrong".
     pub findings: Vec<StatusFinding>,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub error: String,
@@ -127,8 +127,8 @@ pub struct StatusFinding {
     pub why: String,
 }
 
-/// Signals about the machine, or about the traffic of the last minute. They neither reveal a fault that
-/// lasts nor show that the cluster has not healed.
+/// Signals about the machine, or about the traffic of the last minute. They neither reveal an ongoing fault
+/// nor show that the cluster has not healed.
 const UNRELATED_SIGNALS: [&str; 6] =
     ["diskFree", "memory", "clockSkew", "errorRatio", "turnedAwayRatio", "refusedRatio"];
 
@@ -143,7 +143,7 @@ impl StatusEvent {
         self.error.is_empty() && self.problems().next().is_none()
     }
 
-    /// The error or the first problem, for people.
+    /// The error or the first problem, for users.
     pub fn summary(&self) -> String {
         match self.problems().next() {
             Some(StatusFinding { signal, about, why: reason }) => format!("{signal}, {about}: {reason}"),
@@ -191,7 +191,7 @@ impl Verification {
     }
 }
 
-/// A request to the model whose requests are counted. Some are meant to fail.
+/// A request to the model whose requests are counted. Some fail on purpose.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CountedRequest {
     pub node: usize,
@@ -204,7 +204,7 @@ pub struct CountedRequest {
 #[serde(rename_all = "snake_case")]
 pub enum RequestOutcome {
     Answered,
-    /// The node said that the model has failed.
+    /// The node reported that the model has failed.
     Failed,
     /// The request may never have reached the model.
     Unknown,

@@ -1,4 +1,4 @@
-//! A fault in a history: when it lasted, and what it did to which nodes.
+//! A fault in a history: its time span, and what it did to which nodes.
 
 use serde::{Deserialize, Serialize};
 
@@ -25,7 +25,7 @@ pub struct FaultEvent {
     pub non_voting: Vec<usize>,
     /// Nodes at which the fault is aimed.
     pub touched: Vec<usize>,
-    /// Members that are stopped or paused while the fault lasts.
+    /// Members that are stopped or paused during the fault.
     pub down: Vec<usize>,
     pub added: Vec<usize>,
     /// Nodes that are no longer members after the fault.
@@ -68,7 +68,7 @@ impl FaultEvent {
         !self.cut.contains(&(one, other)) && !self.cut.contains(&(other, one))
     }
 
-    /// Whether something is wrong for as long as the fault lasts, so that `starling status` must report it.
+    /// Whether something is wrong throughout the fault, so that `starling status` must report it.
     pub fn must_be_reported(&self) -> bool {
         !self.is_intermittent && (!self.down.is_empty() || !self.cut.is_empty() || self.breaks_disk())
     }

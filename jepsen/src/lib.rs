@@ -1,4 +1,4 @@
-//! Records what the clients of a real Starling cluster see, and judges that history. This crate causes no
+//! Records what the clients of a real Starling cluster see, and checks that history. This crate causes no
 //! faults: they come from `starling-chaos`, or from the user.
 
 pub mod checks;

@@ -1,4 +1,4 @@
-//! `starling-jepsen` records the history of a running cluster, and judges history files.
+//! `starling-jepsen` records the history of a running cluster, and checks history files.
 
 use std::fs::File;
 use std::io::BufReader;

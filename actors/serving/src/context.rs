@@ -1,4 +1,4 @@
-//! The facts about a request besides its tensors: from its entry to the stages, and from there to a version.
+//! Request metadata other than tensors. It passes from the server to the stages, and from there to a version.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,11 +29,11 @@ impl RoutingKey {
     }
 }
 
-/// The facts that the entry has found. No later code reads them from the request's parameters.
+/// Metadata that the server has parsed from a request. Later code never reads it from the parameters again.
 #[derive(Debug, Clone)]
 pub struct RequestContext<'a> {
     pub principal: Principal,
-    /// Time after which the answer is useless.
+    /// Time after which the response is useless.
     pub deadline: Option<Instant>,
     /// Never empty.
     pub routing_key: Option<RoutingKey>,
@@ -57,12 +57,12 @@ pub struct RequestContext<'a> {
     pub is_ranked: Option<bool>,
     /// The value of [`starling_engine::parameters::MAPPED`].
     pub mapped: Option<Arc<str>>,
-    /// The node tries a version with this request, which brings every input and is not ranked.
+    /// The node itself sends this request to test a version. It has every input and is not ranked.
     pub is_own: bool,
     pub as_sent: AsSent,
 }
 
-/// The facts that the reader of a request knew, and that its tensors do not show.
+/// Details of how the request was sent that its tensors do not show.
 #[derive(Debug, Clone, Default)]
 pub struct AsSent {
     /// The caller sent all fields by name, and the node joined them into the request's matrix.
@@ -115,7 +115,7 @@ pub(crate) struct RunContext<'a> {
     pub facts: &'a RunFacts,
 }
 
-/// The place where the trace of a request is known. Only a remote version needs it read.
+/// The source of a request's trace context. It is parsed only for remote versions.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Trace<'a> {
     None,

@@ -1,5 +1,5 @@
-//! Requests that are counted and recorded only once it is certain that their answers are kept. The
-//! transaction of a stream may fail, and then its messages are sent again.
+//! Defers counting and logging of requests until their predictions are committed. A stream's transaction may
+//! fail, and its messages are then sent again.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -10,18 +10,18 @@ use starling_engine::InferError;
 const GROUPS_MAX: usize = 256;
 /// Groups with longer names are not held.
 const NAME_BYTES_MAX: usize = 64;
-/// Answers are usually kept within this time, so an older group may be dropped to make room.
+/// Predictions are usually committed within this time, so an older group may be evicted.
 const SETTLED_WITHIN: Duration = Duration::from_secs(10);
 /// The longest time that a batch of a stream may take.
 const FORGOTTEN_AFTER: Duration = Duration::from_hours(1);
-/// Most names of dropped groups that are remembered.
+/// Maximum number of names of dropped groups that are remembered.
 const DROPPED_MAX: usize = 4_096;
 
 /// Groups of items, with a size of at most `SIZE_MAX` together.
 #[derive(Debug)]
 pub(crate) struct DeferredCounts<T, const SIZE_MAX: u64>(Mutex<Groups<T>>);
 
-/// Items of the group were dropped, so its answers must not be kept.
+/// Items of the group were dropped, so its predictions must not be committed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct GroupDropped;
 
@@ -78,7 +78,7 @@ impl<T, const SIZE_MAX: u64> Default for DeferredCounts<T, SIZE_MAX> {
 }
 
 impl<T, const SIZE_MAX: u64> DeferredCounts<T, SIZE_MAX> {
-    /// Holds an item for later. If there is no room, returns it to be counted now.
+    /// Holds an item for later. If the buffer is full, returns it to be counted now.
     pub(crate) fn hold(&self, group: &str, one: T, size: u64, now: Instant) -> Option<T> {
         let mut groups = self.0.lock();
         let is_new = !groups.held.contains_key(group);

@@ -1,5 +1,5 @@
-//! Says what `starling forget` erases from the stores that hold request data. `starling_control::inference_log::stores`
-//! lists them.
+//! Specifies what `starling forget` erases from the stores that hold request data.
+//! `starling_control::inference_log::stores` lists them.
 
 use std::collections::HashMap;
 
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use starling_domain::decision::Decision;
 use starling_tensors::names::are_one;
 
-/// It travels between nodes and waits on disk, as JSON.
+/// An erasure request. It is sent between nodes and stored on disk as JSON.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Erasure {
@@ -25,7 +25,7 @@ pub struct Erasure {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErasedRow {
     pub decision: String,
-    /// `None` if no row of the request remains. What all its rows share is erased only then.
+    /// `None` if no row of the request remains. Data that all its rows share is erased only then.
     pub row: Option<u32>,
     /// The labels that name the request by the client's id.
     pub labels: Option<LabelSpan>,

@@ -1,5 +1,5 @@
-//! Classifies unanswered requests by fault. Gates, metrics, displays and retries on the stable version all
-//! use this table. Pure.
+//! Classifies failed requests by fault. Gates, metrics, displays and retries on the stable version all use
+//! this table. Pure.
 
 use std::time::{Duration, Instant};
 
@@ -7,22 +7,22 @@ use starling_engine::InferError;
 use starling_engine::error::RunFault;
 use tonic::Code;
 
-/// Classification of an unanswered request with regard to the version that should have answered.
+/// The cause of a failed request, from the viewpoint of the version that should have served it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     /// An error of the version: it failed the request, refused input that its signature allows, or was not
     /// available.
     Version,
-    /// The request found no capacity, or its time was over. A single request does not show whose fault that
-    /// is: there may be too many requests, the caller may have allowed only ten microseconds, or the version
-    /// may be slow. The first two affect all versions alike, so this does not count as an error. Gates hold
-    /// it against a version only if the version refuses more requests this way than the stable one.
+    /// The request found no capacity, or it timed out. A single request does not show whose fault that is:
+    /// there may be too many requests, the caller may have allowed only ten microseconds, or the version may
+    /// be slow. The first two affect all versions equally, so this does not count as an error. Gates hold it
+    /// against a version only if the version refuses more requests this way than the stable one.
     Shortage,
     /// The request was invalid for any version.
     Request,
     /// The model's own code has refused the request on purpose, so no other version may answer it.
     Declined,
-    /// The caller went away before the request's time was over.
+    /// The caller disconnected before the deadline.
     Caller,
 }
 
@@ -84,7 +84,7 @@ pub(crate) fn grpc_code(error: &InferError) -> Code {
     }
 }
 
-/// The code with which a peer answers.
+/// The status code that is sent to the forwarding peer.
 pub(crate) fn peer_code(error: &InferError) -> Code {
     match error {
         // This code is used only between peers. Callers get an invalid argument.

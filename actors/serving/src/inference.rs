@@ -186,15 +186,15 @@ impl Inference {
         // Checked first, because a group that is logged and then fails would be logged twice.
         counts.check_held(group)?;
         self.inner.inference_logger.record_held(group).await?;
-        // A node that is leaving may have handed over its inference log without these predictions.
+        // A node that is leaving may have transferred its inference log without these predictions.
         if self.inner.admission.is_closed() {
             return Err(InferError::Unavailable("this node is leaving the cluster".to_owned()));
         }
         Ok(counts.count_held(group, &self.inner.metrics)?)
     }
 
-    /// True once this node has caught up and can answer for every version that a route names and any node
-    /// has, itself or through a peer. A node that has caught up once and then loses its quorum stays ready.
+    /// True once this node has caught up and can serve every version that a route names and any node has,
+    /// itself or through a peer. A node that has caught up once and then loses its quorum stays ready.
     pub fn ready(&self) -> bool {
         let inner = &*self.inner;
         if inner.admission.is_closed() || !inner.catching_up.is_over() {
@@ -298,7 +298,7 @@ impl Inference {
         Ok(self.inner.shadowing.examples().newest(is_wanted, limit))
     }
 
-    /// The newest error texts of this node for each version of a model.
+    /// The newest error messages of this node for each version of a model.
     pub fn error_texts(&self, model_id: u64) -> Vec<(Ordinal, ErrorText)> {
         self.inner.error_texts.for_model(model_id)
     }
@@ -345,7 +345,7 @@ impl Inference {
                 "the shutdown aborts requests that are still in progress"
             );
         }
-        // It gets some time even if requests have used it all.
+        // The last report gets some time even if draining requests has used up the timeout.
         inner.reports.report_last(timeout / 2).await;
         inner.reports.save_history().await;
         inner.host.shutdown(deadline.saturating_duration_since(Instant::now())).await;

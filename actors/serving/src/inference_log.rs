@@ -1,4 +1,4 @@
-//! Copies requests and their answers for the inference log. The copies are handed over once the outcome is known.
+//! Copies requests and responses for the inference log. The copies go to the sink once the outcome is known.
 
 mod message_copy;
 
@@ -28,13 +28,13 @@ use crate::request_schema::ranking::ServedList;
 use crate::versions::node_response::NodeResponse;
 
 const SALT: &[u8] = b"capture";
-/// Approximate size of a request and an answer without their tensors.
+/// Approximate size of a request and a response without their tensors.
 const ENVELOPE_BYTES: u64 = 1_024;
-/// Longest time that an answer is held back until it is recorded.
+/// Maximum time that a response waits until it is recorded.
 const RECORDED_WITHIN: Duration = Duration::from_secs(10);
-/// Most bytes of predictions that are held back for streams, which may still discard them.
+/// Maximum number of bytes of predictions that are held back for streams, which may still discard them.
 const HELD_BYTES_MAX: u64 = 64 << 20;
-/// Most groups of such predictions that the sink has at the same time.
+/// Maximum number of groups of such predictions that the sink has at the same time.
 const GROUPS_AT_ONCE: usize = 4;
 
 /// Rules for recording the predictions of a model.
@@ -42,7 +42,7 @@ const GROUPS_AT_ONCE: usize = 4;
 pub struct CaptureRules {
     /// Share of the decisions that are recorded.
     pub sample: PartsPerMillion,
-    /// If a prediction cannot be recorded, its caller gets an error instead of the answer.
+    /// If a prediction cannot be recorded, its caller gets an error instead of the response.
     pub is_required: bool,
     /// Inputs, outputs and parameters that are never recorded.
     pub drop: Vec<String>,
@@ -73,7 +73,7 @@ impl CaptureRules {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum KeyCapture {
-    /// Keys are left out, because they may name people.
+    /// Keys are left out, because they may identify users.
     #[default]
     Nothing,
     /// Equal keys have equal hashes.
@@ -87,18 +87,19 @@ pub struct Captured {
     pub rules: Arc<CaptureRules>,
     /// The request as it arrived.
     pub request: MessageCopy,
-    /// The answer, if there is one.
+    /// The response, if there is one.
     pub response: Option<MessageCopy>,
     pub notes: Option<Arc<RunNotes>>,
     /// `None` if the request was not ranked.
     pub list: Option<Arc<ServedList>>,
     pub defaults: DefaultNames,
-    /// The value of [`starling_engine::parameters::MAPPED`]. What the log hides of a field, it hides of the input made from it.
+    /// The value of [`starling_engine::parameters::MAPPED`]. If the log redacts a field, it also redacts the input
+    /// derived from it.
     pub mapped: Option<Arc<str>>,
     pub decision: Decision,
     /// The version that answered, or should have.
     pub version: Arc<RoutedVersion>,
-    /// Name of the rollout that drew the version, and of the version's arm in it.
+    /// Name of the rollout that assigned the version, and of the version's arm in it.
     pub rollout: Option<(String, Option<String>)>,
     /// Probability of this choice.
     pub propensity: f64,
@@ -107,36 +108,36 @@ pub struct Captured {
     pub key: Option<String>,
     /// By this node's clock.
     pub arrived: SystemTime,
-    /// Time from the arrival to the answer.
+    /// Time from the arrival to the response.
     pub latency: Duration,
     /// `OK` or the status code.
     pub outcome: &'static str,
-    /// The error that the caller got instead of an answer.
+    /// The error that the caller got instead of a response.
     pub error: Option<Reason>,
     /// The node that ran the request.
     pub answered_by: Option<NodeId>,
 }
 
-/// A shadow's answer to the copy of a recorded request.
+/// A shadow's response to the copy of a recorded request.
 #[derive(Debug)]
 pub struct CapturedShadow {
     pub rules: Arc<CaptureRules>,
     pub decision: Decision,
-    /// The version that gave this answer.
+    /// The version that gave this response.
     pub shadow: Arc<RoutedVersion>,
     /// The version that answered the caller.
     pub live: Arc<RoutedVersion>,
     pub response: ModelInferResponse,
-    /// Description of the difference; empty if the answers agree.
+    /// Description of the difference; empty if the responses agree.
     pub difference: Reason,
     pub latency: Duration,
 }
 
 #[derive(Debug)]
 pub enum CaptureEntry {
-    /// A request with its answer.
+    /// A request with its response.
     Prediction(Box<Captured>),
-    /// A shadow's answer to such a request.
+    /// A shadow's response to such a request.
     Shadow(Box<CapturedShadow>),
 }
 
@@ -163,8 +164,8 @@ pub trait CaptureSink: Send + Sync {
     /// Stores an entry and reports when it is on disk, or the reason why it is not.
     fn take_surely(&self, noted: CaptureEntry) -> oneshot::Receiver<Result<(), String>>;
 
-    /// Stores entries however many others wait. Reports when they, and all earlier ones, would survive the end of
-    /// the process or are counted as missing.
+    /// Stores entries regardless of the queue's limit. Reports when they, and all earlier ones, would survive the
+    /// end of the process or are counted as missing.
     fn take_group(&self, group: Vec<CaptureEntry>) -> oneshot::Receiver<Result<(), String>>;
 }
 
@@ -246,7 +247,7 @@ impl InferenceLogger {
             // Predictions that did not fit into the buffer may still be in the sink's queue.
             if !held.is_empty() || !self.rules.load().is_empty() {
                 let written = sink.take_group(held);
-                // The group keeps its turn if the caller leaves. The sink counts what it cannot write.
+                // The group keeps its permit if the caller leaves. The sink counts what it cannot write.
                 let _ = tokio::spawn(async move { (written.await, drop(turn)) }).await;
             }
             Ok(())
@@ -284,7 +285,7 @@ impl PendingLogEntry<'_> {
     }
 
     /// Records the outcome, if the request is recorded. An error means that the caller must not get the
-    /// answer, because it could not be recorded.
+    /// response, because it could not be recorded.
     pub(super) async fn end(
         pending: Option<Box<Self>>,
         latency: Duration,
@@ -297,7 +298,7 @@ impl PendingLogEntry<'_> {
             pending.record(captured);
             return Ok(());
         }
-        // This includes predictions for streams, because their answers may not leave before they are
+        // This includes predictions for streams, because their responses may not leave before they are
         // recorded. Boxed, because every request holds space for the largest of its futures.
         let recorded = tokio::time::timeout(
             RECORDED_WITHIN,
@@ -310,7 +311,7 @@ impl PendingLogEntry<'_> {
             Ok(Err(_)) => "the inference log is closed".to_owned(),
             Err(_) => format!("the disk has not taken it within {RECORDED_WITHIN:?}"),
         };
-        // If the request has already failed, the caller gets that error, which says more.
+        // If the request has already failed, the caller gets that error, which is more informative.
         if !is_answered {
             return Ok(());
         }

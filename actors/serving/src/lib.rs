@@ -1,5 +1,5 @@
-//! One prediction, from its routing to its answer: requests of the Open Inference Protocol are answered on this
-//! node or on one that has the version.
+//! Serves Open Inference Protocol requests: routes each to a model version, and runs it on this node or on a
+//! peer that has the version.
 //!
 //! The stages of a request are in [`request`].
 

@@ -33,7 +33,7 @@ use crate::traffic::exposure_recorder::Listener;
 use crate::traffic::ledgers::Ledgers;
 use crate::traffic::traffic_section::TrafficSection;
 
-/// Largest report, and largest answer with the reports of all nodes.
+/// Largest report, and largest response with the reports of all nodes.
 const REPORT_BYTES_MAX: usize = 64 << 20;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 const ASK_AGAIN: Duration = Duration::from_millis(50);
@@ -41,7 +41,7 @@ const ASK_AGAIN: Duration = Duration::from_millis(50);
 /// The reports of this node and, while it leads, of all nodes.
 pub struct NodeReports {
     pub traffic: TrafficSection,
-    /// Progress of the rollouts' webhook notifications, learnt from the answers to reports.
+    /// Progress of the rollouts' webhook notifications, learnt from the responses to reports.
     pub notified: Arc<NotifiedMark>,
     pub scale: LatestScale,
     consensus: Consensus,
@@ -62,7 +62,7 @@ pub struct NodeReports {
     looked_at: tokio::sync::Mutex<Option<LookedAt>>,
 }
 
-/// The reports that the leader sent last, with their arrival.
+/// The reports that the leader sent last, with their arrival time.
 type LookedAt = (Instant, Arc<Vec<NodeReport>>);
 
 /// Fills one section of this node's report.
@@ -82,8 +82,8 @@ fn is_whole(report: &NodeReport) -> bool {
     !report.windows.is_empty()
 }
 
-/// Keeps a report that arrives `now`. Returns false, as `take_counts` does, if the node's newer report came
-/// first, or the report has only changes and the one before is missing.
+/// Keeps a report that arrives `now`. Returns false, as `take_counts` does, if the node's newer report
+/// arrived first, or the report has only changes and the one before is missing.
 fn keep(
     latest: &mut LatestReports,
     mut report: NodeReport,
@@ -188,7 +188,7 @@ impl NodeReports {
             let is_confirmed = self.report_here() && (!is_last || self.wait_for_majority().await);
             return if is_confirmed { Ok(()) } else { Err("too few voters answer".to_owned()) };
         }
-        // Made without a leader too, since plots go on.
+        // The report is built even without a leader, because it also updates the traffic history.
         let made = Instant::now();
         let (mut report, ledgers) = self.own_report();
         report.is_last = is_last;
@@ -246,7 +246,7 @@ impl NodeReports {
         let others: Vec<NodeId> =
             self.peers.live().borrow().keys().copied().filter(|id| *id != this).collect();
         let asked = others.into_iter().map(|node_id| async move {
-            // An empty report gets the same answer.
+            // An empty report gets the same response.
             if let Ok(answer) = self.send(node_id, self.empty_report()).await {
                 self.notified.learn(&answer);
             }
@@ -260,7 +260,7 @@ impl NodeReports {
         NodeReport { node_id, boot, ..NodeReport::default() }
     }
 
-    /// Returns the report, and beside it the counts.
+    /// Returns the report and, separately, the counts.
     fn own_report(&self) -> (NodeReport, Ledgers) {
         let mut report = self.empty_report();
         let ledgers = self.traffic.fill(&mut report);

@@ -18,8 +18,8 @@ pub(crate) struct QueuePolicy {
 
 impl QueuePolicy {
     /// Reads `priority` (0 for the default class) and `timeout` (in microseconds, 0 for the version's own).
-    /// Refuses values that are not whole numbers of 0 or more, and classes that the version does not have.
-    /// Leaves out the parameters that the model declares, which are `of_model`.
+    /// Refuses values that are not integers of 0 or more, and classes that the version does not have. Leaves
+    /// out the parameters that the model declares, which are `of_model`.
     pub(crate) fn read(
         model: &str,
         settings: &VersionSettings,

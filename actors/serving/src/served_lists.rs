@@ -1,5 +1,5 @@
-//! Remembers which items this node has returned for the requests that a rollout has drawn, so that a click on another item
-//! rewards nothing. A write to disk for each request would cost more than this check is worth.
+//! Remembers which items this node has returned for the requests that a rollout has assigned, so that a click on
+//! another item earns no reward. A write to disk for each request would cost more than this check is worth.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ const SHARDS: usize = 16;
 /// Memory for a list besides its items.
 const LIST_BYTES: usize = 160;
 
-/// Stands for an id in memory, between nodes and in the outbox of feedback.
+/// A hash that represents an id in memory, between nodes and in the feedback outbox.
 pub fn fingerprint(id: &[u8]) -> u32 {
     crc32c::crc32c(id)
 }
@@ -56,7 +56,7 @@ impl ServedLists {
         Ok(Self { shards: Default::default(), clicks })
     }
 
-    /// A list with a rounded id is left out, because a right click on it would look wrong.
+    /// A list with a rounded id is left out, because a valid click on it would not match.
     pub(crate) fn remember(&self, decision: Decision, list: &ServedList, unix_micros: u64) {
         if !is_drawn(&decision) || list.ids.contains(&ItemId::Rounded) {
             return;

@@ -1,4 +1,4 @@
-//! Spans of traced requests: the parts of a request's way through this node, with their times. Ended spans
+//! Spans of traced requests: the parts of a request's path through this node, with their times. Ended spans
 //! wait in a bounded queue until they are exported. A request that is not traced has none.
 
 use std::sync::{Arc, OnceLock};
@@ -26,11 +26,11 @@ pub enum SpanWork {
     Http { method: Method, route: &'static str, path: String, is_tls: bool },
     /// Answers one request of a stream.
     Message,
-    /// Waits for the answer of another node.
+    /// Waits for the response of another node.
     Forward { to: NodeId },
     /// Answers a request that another node forwards.
     Forwarded,
-    /// Has the request in a queue.
+    /// The request waits in a queue.
     Queue,
     /// Runs the model, for this number of rows from all requests that run together.
     Run { batch_rows: usize },
@@ -63,7 +63,7 @@ pub struct SpanQueue {
 }
 
 impl SpanQueue {
-    /// Returns the other end as well. `dropped` counts the spans for which there is no room.
+    /// Returns the other end as well. `dropped` counts the spans for which there is no capacity.
     pub fn new(dropped: IntCounter) -> (Self, mpsc::Receiver<Span>) {
         Self::with_capacity(WAITING_MAX, dropped)
     }

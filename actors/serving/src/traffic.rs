@@ -1,10 +1,10 @@
-//! Counts the requests that this node answered as the entry node, per version and epoch. Each is counted
-//! once, while it is served, without contention.
+//! Counts the requests that this node served as the entry node, per version and epoch. Each is counted once,
+//! while it is served, without contention.
 //!
 //! Each thread counts separately, and reading merges the counts into one ledger. The ledger is bounded: it
 //! keeps the newest [`EPOCHS_KEPT_MAX`] epochs of each model separate. Older epochs of a rollout's current
 //! stage are merged into the first epoch of that stage, so that its gates lose nothing. All others are merged
-//! into one cell per version. [`in_use`] says which cells are freed.
+//! into one cell per version. [`in_use`] decides which cells are freed.
 
 pub(crate) mod cluster_store;
 pub mod cluster_traffic;
@@ -51,10 +51,10 @@ use crate::sharded::Sharded;
 
 /// Number of epochs of one model that are kept separate.
 pub const EPOCHS_KEPT_MAX: usize = 8;
-/// Most cells of one ledger, enough for ten thousand models with two dozen cells each. Requests beyond it are
-/// counted as dropped.
+/// Maximum number of cells of one ledger, enough for ten thousand models with two dozen cells each. Requests
+/// beyond it are counted as dropped.
 pub const CELLS_MAX: usize = 262_144;
-/// Stands for all epochs that are no longer kept separate, and for requests to a model without a route.
+/// Represents all epochs that are no longer kept separate, and for requests to a model without a route.
 pub const OLDER_EPOCHS: u64 = 0;
 
 /// For each model id, the first epoch of the current stage of its rollout.
@@ -115,12 +115,12 @@ impl<C> Default for Ledger<C> {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RequestOutcome {
-    /// The latency of the answer.
+    /// The latency of the response.
     Answered(Duration),
     Failed(Fault),
 }
 
-/// What lookups did for the version of a request.
+/// The outcome of the lookups for a request's version.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum LookupOutcome {
     /// Every input had a value, or none is looked up.
@@ -165,7 +165,7 @@ impl TrafficCell {
         }
     }
 
-    /// Number of requests that say how well the version works: answers and errors.
+    /// Number of requests that show how well the version works: successes and errors.
     pub fn judged(&self) -> u64 {
         self.latency.count().saturating_add(self.errors)
     }
@@ -254,7 +254,7 @@ impl<C: Counts> Ledger<C> {
         self.absorb(kept);
     }
 
-    /// The cell for a key; `None` if there is no room for a new one.
+    /// The cell for a key; `None` if there is no capacity for a new one.
     pub fn cell(&mut self, key: CellKey) -> Option<&mut C> {
         if self.cells.len() >= CELLS_MAX && !self.cells.contains_key(&key) {
             self.dropped = self.dropped.saturating_add(1);

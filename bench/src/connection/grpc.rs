@@ -1,5 +1,5 @@
 //! Sends unary gRPC calls directly over HTTP/2. The request is a single prepared frame, and only the status
-//! of the answer is read.
+//! of the response is read.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::{CallError, ErrorCode, Failure, RECONNECT_PAUSE, ServerAddress, bound
 use crate::BenchError;
 use crate::payload::PreparedRequest;
 
-/// The windows are so large that an answer never waits for the reader.
+/// The windows are so large that a response never waits for the reader.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 /// Number of attempts for a request that the server does not begin to process.

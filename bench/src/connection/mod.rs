@@ -29,7 +29,7 @@ const MESSAGE_BYTES_MAX: usize = 512;
 pub(crate) enum ErrorCode {
     Grpc(i32),
     Http(u16),
-    /// There was no answer within the timeout.
+    /// There was no response within the timeout.
     Timeout,
     /// The server has aborted this request, but the connection continues.
     Reset,
@@ -107,8 +107,8 @@ pub(crate) enum Connection {
 }
 
 impl Connection {
-    /// Sends a request, and reads its answer to the end. If the server has closed the connection, opens a new
-    /// one.
+    /// Sends a request, and reads its response to the end. If the server has closed the connection, opens a
+    /// new one.
     pub(crate) async fn call(
         &mut self,
         request: &PreparedRequest,
@@ -124,7 +124,7 @@ impl Connection {
             Ok(outcome) => outcome,
             Err(_) => {
                 if let Self::Rest(connection) = self {
-                    // The connection is dropped, since the late answer would be taken for that of the next
+                    // The connection is dropped, since the late response would be taken for that of the next
                     // request.
                     connection.give_up();
                 }

@@ -75,7 +75,7 @@ async fn exchange(mut sender: Sender, request: &PreparedRequest) -> Result<Excha
     sender.ready().await.map_err(not_begun)?;
     let body = Full::new(request.body.clone());
     let answer = sender.send_request(request.head.clone().map(|()| body)).await;
-    // A parse error means that an answer has come. All other errors occur before its first byte.
+    // A parse error means that a response has come. All other errors occur before its first byte.
     let answer = answer.map_err(|error| if error.is_parse() { failed(error) } else { not_begun(error) })?;
     let status = answer.status();
     let mut body = answer.into_body();

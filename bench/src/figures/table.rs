@@ -1,4 +1,4 @@
-//! The comparison for people: columns on a terminal, tables in Markdown. Pure.
+//! Formats the comparison as columns for a terminal, or as Markdown tables. Pure.
 
 use std::fmt::Write;
 
@@ -98,7 +98,7 @@ fn measurement_cells(measurement: &LoadSeries) -> Vec<String> {
     ]
 }
 
-/// As many digits as say something.
+/// Formats a figure with only its significant digits.
 fn number(figure: f64) -> String {
     match figure.abs() {
         magnitude if magnitude >= 100.0 => format!("{figure:.0}"),

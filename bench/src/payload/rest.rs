@@ -31,7 +31,7 @@ pub(super) fn prepare_json(server: &str, request: &ModelInferRequest) -> Result<
     Ok(PreparedRequest { head: head(builder)?, body: document.to_string().into() })
 }
 
-/// Encodes a JSON header followed by the tensors' bytes. The answer is requested in the same form.
+/// Encodes a JSON header followed by the tensors' bytes. The response is requested in the same form.
 pub(super) fn prepare_binary(
     server: &str,
     request: &ModelInferRequest,
@@ -92,7 +92,7 @@ fn parameters_json(parameters: &HashMap<String, InferParameter>) -> Object {
     parameters.iter().map(|(name, parameter)| (name.clone(), parameter_json(parameter))).collect()
 }
 
-/// Converts a parameter of a request or an answer to the form of REST.
+/// Converts a parameter of a request or a response to the form of REST.
 pub fn parameter_json(parameter: &InferParameter) -> Value {
     match &parameter.parameter_choice {
         None => Value::Null,

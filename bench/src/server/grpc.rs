@@ -46,7 +46,7 @@ fn refusal(model: &ServedModel, status: &Status) -> BenchError {
     if std::error::Error::source(status).is_some() {
         return model.unreachable(innermost(status));
     }
-    // tonic returns this message if the answer is not gRPC, such as a page of an HTTP server.
+    // tonic returns this message if the response is not gRPC, such as a page of an HTTP server.
     if status.message().contains("invalid compression flag") {
         return BenchError::Protocol {
             server: model.server.clone(),

@@ -41,7 +41,7 @@ pub struct Statistics {
     pub executions: u64,
     /// Number of rows.
     pub inferences: u64,
-    /// Successful requests, from their arrival to the end of their answer.
+    /// Successful requests, from their arrival to the end of their response.
     pub success: TimeSpent,
     /// Time in the queue.
     pub queue: TimeSpent,
@@ -83,7 +83,7 @@ impl TimeSpent {
 /// Mean durations of a request on the server, in microseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub struct ServerTimes {
-    /// Time from the arrival to the end of the answer.
+    /// Time from the arrival to the end of the response.
     pub request_us: f64,
     /// Time in the queue.
     pub queue_us: f64,

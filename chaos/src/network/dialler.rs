@@ -1,16 +1,16 @@
-//! Finds out which node has opened a connection. A connection that is wrongly taken for a stranger's would
-//! bypass every partition.
+//! Finds out which node has opened a connection. A connection that is wrongly attributed to another program
+//! would bypass every partition.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use crate::process::children;
 
-/// The kernel's table of sockets is read in pieces while it changes, and may lack an existing socket.
+/// The kernel's table of sockets is read in chunks while it changes, and may lack an existing socket.
 const LOOK_UPS: usize = 4;
 /// Java, and so a Kafka broker, connects to IPv4 addresses through IPv6 sockets.
 const TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
-/// What precedes an IPv4 address in the table of IPv6 sockets.
+/// The prefix of an IPv4 address in the table of IPv6 sockets.
 const MAPPED_PREFIX: &str = "0000000000000000FFFF0000";
 
 /// The processes and addresses of the nodes, by node index.

@@ -9,7 +9,7 @@ use super::schedule::{FaultAction, FaultStep, FaultTarget, SCALE_STEP, Spread};
 use crate::network::{NodePair, links_between};
 
 const ROUND_TRIP_MS: u64 = 100;
-/// Longer than any fault lasts.
+/// Longer than the duration of any fault.
 const HANGING_MS: u64 = 3_600_000;
 pub(super) const DEFAULT_VOTERS_MAX: usize = 5;
 
@@ -51,7 +51,7 @@ impl Roles {
         }
     }
 
-    /// Lists nodes, and says if the leader or the holder is among them.
+    /// Lists nodes, and notes if the leader or the holder is among them.
     fn name(&self, nodes: &[usize]) -> String {
         let roles = [(self.leader, "leader"), (self.holder, "holder")].into_iter();
         let roles = roles.filter(|(node, _)| node.is_some_and(|node| nodes.contains(&node)));

@@ -1,4 +1,4 @@
-//! `starling-chaos run`: starts a cluster, sends traffic, causes the faults that a seed draws, and writes a
+//! `starling-chaos run`: starts a cluster, sends traffic, causes random faults from a seed, and writes a
 //! report. The traffic, the checks and the page come from `starling-jepsen`.
 
 mod effects;
@@ -164,7 +164,7 @@ pub async fn run(
     Ok(judgement)
 }
 
-/// The kinds of faults to draw from. One that is impossible is refused by name.
+/// The kinds of faults to choose from. One that is impossible is refused by name.
 fn kinds(options: &Options, equipment: &SharedFiles) -> Result<Vec<FaultKind>> {
     let has_ring = options.nodes >= 4;
     ensure!(

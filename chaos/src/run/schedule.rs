@@ -1,4 +1,4 @@
-//! Draws the faults of a run. The schedule is a pure function of the seed and the options.
+//! Generates the faults of a run. The schedule is a pure function of the seed and the options.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -69,7 +69,7 @@ impl FaultKind {
         matches!(self, Self::SlowDisk | Self::HangingDisk | Self::Clock)
     }
 
-    /// Whether a lasting fault of this kind gives every check something to judge.
+    /// Whether a lasting fault of this kind gives every check something to evaluate.
     fn exercises_all_checks(self) -> bool {
         use FaultKind::{
             Bridge, BrokenLink, ClosedPort, Halves, HangingDisk, Isolation, Kill, OneWay, Pause, Sigterm,
@@ -160,7 +160,7 @@ pub(super) struct FaultStep {
     pub(super) target: FaultTarget,
     /// Orders the other nodes.
     pub(super) shuffle: u32,
-    /// The clock of the target jumps this far while the fault lasts.
+    /// The clock of the target jumps this far during the fault.
     pub(super) clock_jump_s: i64,
 }
 
@@ -216,7 +216,7 @@ impl Schedule {
                 deck.retain(|other| *other != FaultKind::ScaleIn);
                 deck.insert(random.random_range(0..=deck.len().min(1)), FaultKind::ScaleIn);
             }
-            // The first fault lasts, so that even a short run can be judged.
+            // The first fault is a long one, so that even a short run can be evaluated.
             let is_brief = !steps.is_empty() && random.random_bool(0.4);
             let action = action(kind, is_brief, &plan, &mut size, &mut random);
             let wanted_s = random.random_range(if lasts(action, is_brief) { LASTING_S } else { BRIEF_S });

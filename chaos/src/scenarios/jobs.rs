@@ -1,5 +1,5 @@
 //! Scores files with a job while its processes, nodes and leaders are killed, a node is paused and another
-//! one is cut off. Every row must be in the answers exactly once.
+//! one is partitioned. Every row must be in the output exactly once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -185,7 +185,7 @@ fn write_files(lake: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Number of answers for each id.
+/// Number of output rows for each id.
 fn answers(folder: &Path) -> Result<BTreeMap<u64, u64>> {
     let mut rows = BTreeMap::new();
     for entry in std::fs::read_dir(folder)? {

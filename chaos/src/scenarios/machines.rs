@@ -17,7 +17,7 @@ use crate::report::ChaosReport;
 use crate::site::TestPaths;
 use crate::wait;
 
-/// Pause between two replacements, like that of a person or a tool.
+/// Pause between two replacements, like that of an operator or a tool.
 const LOOK: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -145,7 +145,7 @@ async fn strike(
     writes.more(cluster, 1).await
 }
 
-/// Waits until all running nodes are members, have the same log and are heard, and there are no other
+/// Waits until all running nodes are members, have the same log and are reachable, and there are no other
 /// members.
 async fn all_alive(cluster: &mut TestCluster) -> Result<()> {
     cluster.settled(SETTLE_LIMIT).await?;

@@ -1,6 +1,6 @@
-//! Cuts off the leader from the other two nodes under traffic. It must continue to predict with its last
-//! epoch and report that it is cut off, and refuse writes as unavailable. When the network is restored, it
-//! must use the new route.
+//! Partitions the leader from the other two nodes under traffic. It must continue to predict with its last
+//! epoch and report that it is partitioned, and refuse writes as unavailable. When the network is restored,
+//! it must use the new route.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
     cluster.network().partition(&[&[alone], &majority]);
 
     let mut report = ChaosReport::default();
-    // The majority elects a leader and changes the route. It cannot inform the node that is cut off.
+    // The majority elects a leader and changes the route. It cannot inform the node that is partitioned.
     let cut_off = cluster.node(alone).node_id().context("a node without an id")?;
     let majority_addresses: Vec<_> = majority.iter().map(|index| cluster.nodes()[*index].grpc()).collect();
     let admin = Admin::new(&majority_addresses)?;

@@ -1,6 +1,6 @@
-//! Answers messages of a stream while its processes, nodes, leaders and the broker are killed, a node is
-//! paused and another one is cut off. Each message must be answered once, in the order of its key. Some of
-//! the messages are deletions, which must be passed on, and some cannot be answered and must become dead
+//! Scores messages of a stream while its processes, nodes, leaders and the broker are killed, a node is
+//! paused and another one is partitioned. Each message must be scored once, in the order of its key. Some of
+//! the messages are deletions, which must be passed on, and some cannot be scored and must become dead
 //! letters exactly once.
 
 use std::time::{Duration, Instant};

@@ -42,7 +42,7 @@ async fn a_paused_node_is_told_and_its_return_and_both_stand_in_the_history() ->
     let leader = cluster.leader(SETTLE_LIMIT).await?;
     let paused = (leader + 1) % 3;
     let node = format!("node {}", cluster.node(paused).node_id().unwrap_or_default());
-    // On a busy machine, another node may be silent for a moment too.
+    // On a busy machine, another node may be unresponsive for a moment too.
     let told = async |what: &str| {
         wait::until("people to be told", TOLD_WITHIN, || async {
             let told = receiver.received();

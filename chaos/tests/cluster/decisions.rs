@@ -40,7 +40,7 @@ async fn a_decision_is_found_from_any_node_with_the_variables_of_its_request() -
         other => panic!("{other:?}"),
     };
 
-    // The command asks the other node, which forwards the question to the node in the decision's id.
+    // The command asks the other node, which forwards the query to the node in the decision's id.
     let server = second.to_string();
     let asked = ["--server", &server, "get", "decisions", MODEL, "--decision", &decision, "-o", "json"];
     let (code, text) = run_to_end(&site, &asked, HANG_LIMIT).await?;

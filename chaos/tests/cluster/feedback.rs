@@ -230,7 +230,7 @@ async fn a_home_that_is_killed_at_any_moment_loses_and_doubles_nothing() -> Resu
         cluster.restart(home).await?;
         cluster.settled(COUNT_LIMIT).await?;
         counted(&mut cluster, all).await?;
-        // Until this node has heard that the home node is back, it stores the rewards once more.
+        // Until this node has learned that the home node is back, it stores the rewards once more.
         wait::until("the home to say that it has them all", COUNT_LIMIT, || async {
             let again = counts(&tell(nodes[1], successes(&decisions), true).await?);
             ensure!(again == BTreeMap::from([(FeedbackVerdict::Duplicate, decisions.len())]), "{again:?}");

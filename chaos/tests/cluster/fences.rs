@@ -75,7 +75,7 @@ async fn once_a_switch_is_said_to_be_done_no_node_answers_by_older_weights() -> 
     let mut cluster = with_two_versions(ClusterConfig::patient(), &[MODEL]).await?;
     let admin = cluster.admin()?;
     admin.set_fence(MODEL, WhenCutOff::Freeze).await?;
-    // Smallest epoch that the answer to a new request may have.
+    // Smallest epoch that the response to a new request may have.
     let done = Arc::new(AtomicU64::new(0));
     let mut callers = JoinSet::new();
     for node in cluster.nodes().iter().flat_map(|node| [node.grpc(); CALLERS_PER_NODE]) {
@@ -158,7 +158,7 @@ async fn a_node_that_is_cut_off_does_as_each_fence_says_and_then_follows() -> Re
     for (model, _) in policies {
         switched = admin.set_route(model, &[("v2", WHOLE)]).await?.log_index;
     }
-    // From now on, the node that is cut off must report it with every answer by the old weights.
+    // From now on, the node that is partitioned must report it with every answer by the old weights.
     let mut client = connect(cluster.nodes()[alone].grpc()).await?;
     let mut frozen = BTreeSet::new();
     let mut stable = BTreeSet::new();

@@ -14,7 +14,7 @@ use tokio::process::Command;
 
 use crate::site;
 
-/// A program beside the binary under test, with its configuration in `home`.
+/// A program next to the binary under test, with its configuration in `home`.
 fn program(name: &str, home: &Path) -> Result<Command> {
     let mut command = Command::new(site()?.binary.with_file_name(name));
     command.env("XDG_CONFIG_HOME", home).env_remove("STARLING_TOKEN").env_remove("STARLING_SECRET_FILE");

@@ -94,7 +94,7 @@ async fn a_single_node_keeps_its_counts_through_a_restart_and_writes_nothing_whi
         anyhow::Ok((cluster.status_of(0).await?.last_log_index, std::fs::read(&file)?))
     };
     let before = written(&cluster).await?;
-    // Each look makes the node report to itself.
+    // Each query makes the node report to itself.
     for _ in 0..5 {
         counted(&mut cluster, seen).await?;
     }

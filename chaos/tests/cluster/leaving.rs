@@ -1,4 +1,4 @@
-//! Tests that a node gives up what others depend on when it stops, and that non-voting nodes come and go
+//! Tests that a node hands over its responsibilities when it stops, and that non-voting nodes come and go
 //! without a trace.
 
 use std::collections::BTreeMap;

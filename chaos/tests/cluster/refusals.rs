@@ -14,7 +14,7 @@ use crate::site;
 
 /// Exit code of a node that a service manager should restart, since the problem may pass.
 const TRY_AGAIN: i32 = 1;
-/// Exit code of a node that should not be restarted, since a person has to change its settings.
+/// Exit code of a node that should not be restarted, since an operator has to change its settings.
 const CHANGE_SETTINGS: i32 = 2;
 const REFUSAL_LIMIT: Duration = Duration::from_secs(30);
 const FREE_PORTS: [&str; 8] =

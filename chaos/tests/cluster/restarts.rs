@@ -37,7 +37,7 @@ async fn a_node_that_comes_or_comes_back_denies_no_model_that_was_there_before()
     first_answer(cluster.node(newcomer).grpc(), "late0").await.context("a newcomer")
 }
 
-/// Sends requests repeatedly, from before the port is open until there is an answer.
+/// Sends requests repeatedly, from before the port is open until there is a response.
 async fn first_answer(node: SocketAddr, model: &str) -> Result<()> {
     let client = InferClient::new(node)?;
     let give_up_at = Instant::now() + START_LIMIT;

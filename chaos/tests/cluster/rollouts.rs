@@ -19,7 +19,7 @@ use crate::{shared_library, site};
 
 const LOAD: LoadConfig =
     LoadConfig { workers_per_node: 2, pause: Duration::from_millis(4), draw: Draw::WithReplacement };
-/// The controller looks every 200 ms at counts that nodes report every second. The remaining 2 s are a
+/// The controller checks every 200 ms the counts that nodes report every second. The remaining 2 s are a
 /// reserve for busy machines.
 const ROLLED_BACK_WITHIN: Duration = Duration::from_millis(200 + 1_000 + 2_000);
 const FAILOVER_LIMIT: Duration = Duration::from_secs(15);

@@ -135,7 +135,7 @@ impl InferClient {
     }
 }
 
-/// Returns status and headers of an answer over HTTP/1.1.
+/// Returns status and headers of a response over HTTP/1.1.
 pub(crate) fn http(address: SocketAddr, request: &str) -> Result<(u16, String)> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(HANG_LIMIT))?;
@@ -274,7 +274,7 @@ async fn a_version_that_breaks_down_again_and_again_is_left_out_until_it_works_a
         Ok(())
     })
     .await?;
-    // While another node answers for this model, both the model and the node are ready.
+    // While another node serves this model, both the model and the node are ready.
     assert!(client.model_ready(HANGING).await? && client.server_ready().await?);
     wait::until("it to answer itself again", HANG_LIMIT, || async {
         let answered_by = node_of(&client.infer(loop_request(1)).await?);
@@ -301,7 +301,7 @@ async fn a_model_whose_only_copy_does_not_work_is_not_ready_and_its_node_is() ->
     });
     wait::until("it to say so everywhere", HANG_LIMIT, || async {
         let asked_at = Instant::now();
-        // The node still answers for all its other models.
+        // The node still serves all its other models.
         let said = (client.model_ready(HANGING).await?, client.server_ready().await?);
         let rest_said = (get(rest, "/v2/models/hanging/ready")?, get(metrics, "/readyz")?);
         ensure!(asked_at.elapsed() < Duration::from_secs(5), "health took {:?}", asked_at.elapsed());

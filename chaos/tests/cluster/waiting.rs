@@ -1,5 +1,5 @@
 //! Tests requests in the queue. Abandoned requests leave it, urgent ones are served first, and if a node has
-//! no room, requests go to another node.
+//! no capacity, requests go to another node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;

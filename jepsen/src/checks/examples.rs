@@ -1,4 +1,4 @@
-//! A history that passes every check. The tests of the checks spoil it in one place each.
+//! A history that passes every check. The tests of the checks each break one part of it.
 
 use crate::duration::SECOND_NS;
 use crate::event::{

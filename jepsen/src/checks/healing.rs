@@ -7,7 +7,7 @@ use crate::fault::{FaultEvent, node_name};
 use crate::history::RunHistory;
 
 const TITLE: &str = "(e) The cluster heals, and all state digests agree";
-/// Time from the end of a fault until the cluster is whole. It includes the start of stopped nodes.
+/// Time from the end of a fault until the cluster has recovered. It includes the start of stopped nodes.
 pub const HEAL_BOUND_NS: u64 = 45 * SECOND_NS;
 
 pub(super) fn check(history: &RunHistory) -> CheckResult {
@@ -79,7 +79,7 @@ fn statuses(history: &RunHistory, node: usize, from_ns: u64) -> impl Iterator<It
     history.statuses.iter().filter(move |status| status.called_ns >= from_ns && status.node == node)
 }
 
-/// Says what kept the cluster from counting as healed.
+/// Describes what kept the cluster from counting as healed.
 fn obstacle(history: &RunHistory, fault: &FaultEvent) -> String {
     let ended_ns = fault.ended_ns.unwrap_or_default();
     let members = fault.members_afterwards();

@@ -6,8 +6,8 @@
 //! state, and a time at which the state began.
 //!
 //! Older files do not name the epoch that refused a conditional write. Such a refusal may be explained by an
-//! unanswered write that nobody saw, and the check lets one such write explain several refusals. It may then
-//! miss a violation, but it never reports a false one.
+//! unanswered write that no client saw, and the check lets one such write explain several refusals. It may
+//! then miss a violation, but it never reports a false one.
 
 #[cfg(test)]
 mod tests;
@@ -280,7 +280,7 @@ fn check_unchanged(
     Ok(())
 }
 
-/// The earliest time at which an unanswered write that nobody saw may have ended a state, or `u64::MAX`.
+/// The earliest time at which an unanswered write that no client saw may have ended a state, or `u64::MAX`.
 fn unseen_write_ns(state: &State<'_>, next: Option<&State<'_>>, unused: &[&Operation]) -> u64 {
     if next.and_then(|next| next.write).and_then(expected_epoch).is_some() {
         return u64::MAX;

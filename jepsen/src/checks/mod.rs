@@ -1,4 +1,4 @@
-//! Judges a history. Each check is a pure function from the history to a verdict.
+//! Evaluates a history. Each check is a pure function from the history to a verdict.
 
 mod conservation;
 mod exactly_once;
@@ -16,7 +16,7 @@ use std::process::ExitCode;
 use crate::duration::seconds;
 use crate::history::RunHistory;
 
-/// Most violations of one check that are printed. The history has all of them.
+/// Maximum number of violations of one check that are printed. The history has all of them.
 pub const SHOWN_MAX: usize = 5;
 const UNKNOWN_FAULTS: &str = "the history does not list the faults";
 
@@ -55,7 +55,7 @@ pub struct CheckResult {
     /// The guarantee, with its letter.
     pub title: &'static str,
     pub outcome: CheckOutcome,
-    /// A summary of the check's coverage, or the reason why it was not judged.
+    /// A summary of the check's coverage, or the reason why it was not evaluated.
     pub summary: String,
     /// In order of time.
     pub violations: Vec<Violation>,
@@ -78,7 +78,7 @@ impl CheckResult {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Conclusion {
     Passed,
-    /// The routes were linearizable, and the checks that need to know the faults could not be judged.
+    /// The routes were linearizable, and the checks that need to know the faults could not be evaluated.
     PassedInPart,
     /// No check failed, but the run was too short or too gentle for some of them.
     Inconclusive,

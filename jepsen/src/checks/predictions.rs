@@ -74,7 +74,7 @@ impl<'a> Exemption<'a> {
     fn new(history: &RunHistory, fault: &'a FaultEvent) -> Self {
         let span =
             fault.began_ns.saturating_sub(HOLDER_MEMORY_NS)..fault.began_ns.saturating_add(HOLDER_MEMORY_NS);
-        // A node that is cut off may load the model for itself, which does not make it the holder.
+        // A node that is partitioned may load the model for itself, which does not make it the holder.
         let holders = history.predictions.iter().filter(|prediction| {
             let is_cut_off =
                 prediction.returned_ns >= fault.began_ns && fault.touched.contains(&prediction.node);
@@ -93,7 +93,7 @@ impl<'a> Exemption<'a> {
         }
         let is_touched = fault.touched.contains(&prediction.node);
         match prediction.role {
-            // A node that has the model needs no other node, so it must predict even while it is cut off.
+            // A node that has the model needs no other node, so it must predict even while it is partitioned.
             ModelRole::Everywhere | ModelRole::Bandit => is_touched && !fault.is_working(prediction.node),
             ModelRole::Deployed => is_touched,
             ModelRole::OneReplica => {

@@ -1,5 +1,5 @@
-//! Check (c): while a fault lasts, a connected majority accepts writes and finishes a deploy. A slow network
-//! alone causes no elections.
+//! Check (c): during a fault, a connected majority accepts writes and finishes a deploy. A slow network alone
+//! causes no elections.
 
 use std::collections::BTreeSet;
 

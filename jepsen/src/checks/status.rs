@@ -58,7 +58,7 @@ mod tests {
     use crate::checks::CheckOutcome;
     use crate::checks::examples::{at, finding, good};
 
-    /// The outcome after changing what the second node said in these seconds.
+    /// The outcome after changing what the second node reported in these seconds.
     fn outcome(from: u64, until: u64, change: impl Fn(&mut StatusEvent)) -> CheckOutcome {
         let mut history = good();
         let statuses = history.statuses.iter_mut().filter(|status| status.node == 1);

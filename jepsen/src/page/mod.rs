@@ -1,4 +1,4 @@
-//! Renders a judged history as one HTML page, without scripts or other files.
+//! Renders a checked history as one HTML page, without scripts or other files.
 
 mod timeline;
 

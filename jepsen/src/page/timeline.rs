@@ -1,4 +1,4 @@
-//! Draws a history over time as SVG: faults, violations, deploys, a lane for each node, and the traffic.
+//! Draws a history over time as SVG: faults, violations, deploys, a row for each node, and the traffic.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -14,13 +14,13 @@ use crate::history::RunHistory;
 use crate::operation::{Call, CallResult};
 
 const WIDTH: f64 = 1_120.0;
-/// The labels of the rows stand left of this.
+/// The labels of the rows are left of this.
 const LEFT: f64 = 146.0;
 const PLOT_WIDTH: f64 = WIDTH - LEFT - 16.0;
 const LANE_HEIGHT: f64 = 22.0;
 const CHART_HEIGHT: f64 = 64.0;
 const CHARACTER_WIDTH: f64 = 6.0;
-/// Most points of a chart.
+/// Maximum number of points of a chart.
 const BUCKETS_MAX: u64 = 150;
 const MARKS_MAX: usize = 500;
 /// Label of the only chart with a logarithmic scale.

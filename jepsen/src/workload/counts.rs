@@ -78,7 +78,7 @@ pub(super) async fn ask(shared: Arc<Shared>, node: Arc<TargetNode>) {
     }
 }
 
-/// Looks at the counts again and again, which must not change them.
+/// Reads the counts repeatedly, which must not change them.
 pub(super) async fn watch(shared: Arc<Shared>) {
     for source in SOURCES.iter().cycle() {
         if let Ok((requests, errors)) = read(&shared, source, false).await {
@@ -96,7 +96,7 @@ pub(super) async fn watch(shared: Arc<Shared>) {
     }
 }
 
-/// Records the counts after the clients have stopped, once they have stood still for a while.
+/// Records the counts after the clients have stopped, once they have been stable for a while.
 pub(super) async fn read_at_end(shared: &Shared) {
     let settle = async {
         let mut last = (Instant::now(), None);
@@ -146,7 +146,7 @@ async fn read(shared: &Shared, source: &str, is_idle: bool) -> Result<(u64, Opti
             .collect(),
         _ => {
             let (requests, _) = test_alert(shared, 0.5).await?;
-            // Halves the range in which the number of errors lies.
+            // Halves the range in which the number of errors is.
             let mut least = 0;
             let mut most = if is_idle { requests } else { 0 };
             while least < most {

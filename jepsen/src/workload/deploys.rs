@@ -31,7 +31,8 @@ pub(super) async fn run(shared: Arc<Shared>) {
     }
 }
 
-/// Whether a fault lasts during which no deploy has finished yet. A pause would count against the cluster.
+/// Whether a fault is in effect during which no deploy has finished yet. A pause would count against the
+/// cluster.
 fn awaits_deploy(history: &RunHistory) -> bool {
     history.faults.last().is_some_and(|fault| fault.ended_ns.is_none() && !has_deployed(history, fault))
 }

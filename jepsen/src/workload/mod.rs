@@ -41,7 +41,7 @@ pub struct WorkloadConfig {
     pub model: TestModel,
     /// The user's models whose routes are read and written. If empty, one of the workload's own is used.
     pub registers: Vec<String>,
-    /// Number of clients that read and write routes. They are dealt to the nodes in turn.
+    /// Number of clients that read and write routes. They are assigned to the nodes round-robin.
     pub writers: usize,
     /// These clients begin their calls together, at this interval.
     pub round_interval: Duration,

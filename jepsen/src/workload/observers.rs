@@ -1,4 +1,5 @@
-//! Records what the nodes say about the cluster: their status, the leader, the voters and the state digests.
+//! Records what the nodes report about the cluster: their status, the leader, the voters and the state
+//! digests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +17,7 @@ const VIEW_PAUSE: Duration = Duration::from_secs(1);
 /// A node waits for the leader for a part of this time before it answers with what it knows itself.
 const STATUS_LIMIT: Duration = Duration::from_secs(6);
 
-/// Makes the call of `starling status`, again and again.
+/// Makes the call of `starling status`, periodically.
 pub(super) async fn watch_status(shared: Arc<Shared>, node: Arc<TargetNode>) {
     while node.is_active() {
         let called_ns = shared.recorder.now_ns();

@@ -97,7 +97,7 @@ impl Register {
     }
 }
 
-/// Tells a lost race from a call that had no effect, and from one that may have had one.
+/// Distinguishes a lost race from a call that had no effect, and from one that may have had one.
 fn failure(status: &Status) -> (CallResult, Option<u64>) {
     match status.code() {
         // A write to a fenced route is also aborted if another one replaces it. That message names no epoch.

@@ -32,20 +32,22 @@ pub struct NoSuchDevice {
     devices: Vec<Device>,
 }
 
-/// Everything in which runs on a GPU are planned differently from those on a CPU.
+/// The limits that differ between runs on a GPU and on a CPU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DeviceLimits {
-    /// Most tokens in a run of texts, including padding. Longer runs make no text cheaper, and take memory.
+    /// Maximum number of tokens in a run of texts, including padding. Longer runs make no text cheaper, and
+    /// take memory.
     pub tokens_per_run: usize,
     /// The fixed cost of a run, as a number of tokens that take the same time.
     pub run_cost_tokens: usize,
-    /// Most bytes of different callers' texts in one run, about `tokens_per_run`. All of them wait for its end.
+    /// Maximum number of bytes of different callers' texts in one run, about `tokens_per_run`. All of them wait
+    /// for its end.
     pub shared_text_bytes: usize,
     /// Longest time for measuring batch sizes.
     pub measuring_time: Duration,
     /// Whether the first run of each batch size is slow, and must not be measured. cuDNN builds a plan in it.
     pub plans_each_size: bool,
-    /// Most processes of a job, which also has at most one per core.
+    /// Maximum number of processes of a job, which also has at most one per core.
     pub job_processes_max: usize,
     /// Whether a version may use local mode, growing batches and extra instances, none of which knows a GPU's memory.
     pub adapts_to_load: bool,

@@ -1,4 +1,4 @@
-//! The reasons why a model is not loaded, and why a prediction is not answered over gRPC, REST or forwarding.
+//! The reasons why a model is not loaded, and why a prediction fails over gRPC, REST or forwarding.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::golden::GoldenError;
 /// into a gRPC trailer.
 const TEXT_BYTES_MAX: usize = 2_048;
 
-/// Cuts a text that is too long for an error.
+/// Truncates a text that is too long for an error.
 pub fn bounded(mut text: String) -> String {
     if text.len() <= TEXT_BYTES_MAX {
         return text;
@@ -45,17 +45,17 @@ pub enum InferError {
         /// Time after which a retry makes sense.
         retry_after: Duration,
     },
-    /// The request's time was over before its run began. It was not run.
+    /// The request timed out before its run started.
     #[error("{0}")]
     DeadlineExceeded(String),
     /// No node has the version at the moment, or the node that had it went away.
     #[error("{0}")]
     Unavailable(String),
-    /// This node is cut off from the cluster, and the model's fence does not let it answer, because its
+    /// This node is partitioned from the cluster, and the model's fence does not let it answer, because its
     /// weights may be old. Another node may answer.
     #[error("{text}")]
     CutOff {
-        /// Names the model and the time since when the node is cut off.
+        /// Names the model and the time since when the node is partitioned.
         text: String,
         /// Time after which a retry on this node makes sense.
         retry_after: Duration,
@@ -70,10 +70,10 @@ pub enum InferError {
     #[error("{0}")]
     Unimplemented(String),
     /// A run has failed with a message that we did not write. Only [`InferError::into_quoting`] and
-    /// [`InferError::reason`] show that message. A declined request always has this form.
+    /// [`InferError::reason`] show that message. A declined request always uses this variant.
     #[error("{}", .1)]
     Quoted(RunFault, Box<Reason>),
-    /// A remote service has refused a body that was passed on. The caller gets its reply in place of the reason.
+    /// A remote service has refused a body that was passed on. The caller gets its reply instead of the reason.
     #[error("{}", .1)]
     Relayed(RunFault, Box<Reason>, Box<RawReply>),
 }
@@ -107,7 +107,7 @@ pub enum RunFault {
     /// Like [`InferError::Internal`].
     Failed,
     /// The version's remote service is down. That is an error of the version, but not of the request, which a stream
-    /// therefore sends again. It always has the form [`InferError::Quoted`].
+    /// therefore sends again. It always uses the variant [`InferError::Quoted`].
     Outage,
     /// The model's own code has refused the request on purpose. That is no error of the model.
     Declined(DeclinedStatus),

@@ -14,7 +14,7 @@ use starling_tensors::{bytes_elements, element_count};
 use super::tensor::check::{CheckedInput, CheckedRequest, InputData};
 use crate::message_tensors;
 
-/// Most bytes that lengthening may add to a request.
+/// Maximum number of bytes that lengthening may add to a request.
 const ADDED_BYTES_MAX: usize = 16 << 20;
 
 /// Names two columns of a table that have different numbers of rows.

@@ -1,4 +1,4 @@
-//! Runs a model outside a node: opens it from its file, and answers requests of the protocol.
+//! Runs a model outside a node: opens it from its file, and serves Open Inference Protocol requests.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -51,11 +51,11 @@ pub struct LocalModel {
     /// The first row of a Python model's sample, in the form of `signature`.
     sample: Option<CheckedRequest>,
     run_bytes: usize,
-    /// Most rows in one run, as far as the user or the version has limited them.
+    /// Maximum number of rows in one run, as far as the user or the version has limited them.
     rows_max: usize,
-    /// Reason why rows run one by one until somebody declares that they are independent.
+    /// Reason why rows run one by one until the user declares that they are independent.
     undeclared: Option<String>,
-    /// Set if the model declares a single answer, but gave one for each of a few rows.
+    /// Set if the model declares a single output row, but gave one for each of a few rows.
     rows_together: Option<RowBatching>,
     /// Number of sessions that share a batch of a table. Texts take so long that a table of a single batch
     /// would leave the others without work.
@@ -76,19 +76,22 @@ pub struct LocalModel {
 
 const FIRST_RUN_TIME_MAX: Duration = Duration::from_mins(1);
 const LEFT_OUT_MAX: usize = 16;
-/// Most requests in one run. More requests gain nothing, and large inputs take memory.
+/// Maximum number of requests in one run. More requests gain nothing, and large inputs take memory.
 const REQUESTS_TOGETHER_MAX: usize = 64;
 /// Size of the inputs of a run on the CPU. Intermediate results of this size stay in the cache of a core.
 const CPU_RUN_BYTES: usize = 128 << 10;
 /// A call of a library from Python costs milliseconds, whatever the number of rows.
 const SAVED_MODEL_RUN_BYTES: usize = 8 << 20;
-/// Most threads in the process of a saved model. Its threads wait while it converts rows, so more processes follow.
+/// Maximum number of threads in the process of a saved model. Its threads wait while it converts rows, so more
+/// processes follow.
 const SAVED_MODEL_THREADS_MAX: usize = 4;
 /// Other devices are faster with large runs.
 const DEVICE_RUN_BYTES: usize = 16 << 20;
-/// Most sessions that share a batch. Each part of a batch has a thread, and a large table has many batches.
+/// Maximum number of sessions that share a batch. Each part of a batch has a thread, and a large table has
+/// many batches.
 const SESSIONS_PER_BATCH_MAX: usize = 16;
-/// Most rows of a batch that a session answers before it gets the next part. Long texts may stand together.
+/// Maximum number of rows of a batch that a session processes before it gets the next part. Long texts may be
+/// clustered.
 const PART_ROWS_MAX: usize = 512;
 
 impl LocalModel {
@@ -279,7 +282,7 @@ impl LocalModel {
         self.signature.batchable || self.rows_together.as_ref().is_some_and(RowBatching::are_allowed)
     }
 
-    /// Most rows in one run, if they may run together.
+    /// Maximum number of rows in one run, if they may run together.
     pub fn rows_max(&self) -> usize {
         self.rows_max
     }
@@ -316,8 +319,9 @@ impl LocalModel {
         Some(self.signature.inputs.iter().zip(made_up).filter_map(given).collect())
     }
 
-    /// Answers rows of a table with all outputs, in the order of the signature. An `InvalidArgument` may also
-    /// ask for fewer rows at once; a single row is always run. Blocking, also while all sessions are busy.
+    /// Predicts rows of a table with all outputs, in the order of the signature. An `InvalidArgument` may
+    /// also ask for fewer rows at once; a single row is always run. Blocking, also while all sessions are
+    /// busy.
     pub fn infer_rows(&self, inputs: Vec<TableInput>) -> Result<Vec<OutputColumn>, InferError> {
         self.infer_checked_rows(self.check_table(inputs)?)
     }
@@ -374,7 +378,7 @@ impl LocalModel {
         self.explain_checked(explainer, self.check_table(inputs)?, seed)
     }
 
-    /// Explains the answer to each row of a request. Further rows count the `seed` up. Blocking.
+    /// Explains the prediction for each row of a request. Further rows increment the `seed`. Blocking.
     pub fn explain_request(
         &self,
         explainer: &Explainer,

@@ -1,4 +1,4 @@
-//! Limits the log lines of a second, so that one model cannot fill the log. Pure.
+//! Rate-limits log lines per second, so that one model cannot fill the log. Pure.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Reads from the files of Linux how much memory this process may take, and how much its control group uses.
+//! Reads this process's memory limit and its cgroup's memory use from Linux.
 
 use std::path::{Path, PathBuf};
 
@@ -15,8 +15,8 @@ pub struct GroupMemory {
     pub used: Option<u64>,
 }
 
-/// Memory that this process may use: the limit of its control groups, or else the whole memory of the
-/// machine. `None` if the kernel does not say.
+/// Memory that this process may use: the limit of its control groups, or else the total memory of the
+/// machine. `None` if the kernel does not report it.
 pub fn memory_bytes() -> Option<u64> {
     group_memory().map(|group| group.limit).or_else(machine_bytes)
 }

@@ -1,4 +1,4 @@
-//! The tensors of a request or an answer as raw contents, whether they were sent raw or typed.
+//! The tensors of a request or a response as raw contents, whether they were sent raw or typed.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +31,7 @@ impl MessageTensor<'_> {
     }
 }
 
-/// The outputs of an answer, by name.
+/// The outputs of a response, by name.
 pub fn outputs(response: &ModelInferResponse) -> BTreeMap<&str, MessageTensor<'_>> {
     let tensor = |(index, output)| {
         let output: &starling_proto::inference::model_infer_response::InferOutputTensor = output;
@@ -176,7 +176,7 @@ pub fn parameter_to_json(parameter: &starling_proto::inference::InferParameter) 
     })
 }
 
-/// Whether raw contents have the size that type and shape ask for.
+/// Whether raw contents have the size that type and shape require.
 pub(crate) fn fits(data_type: DataType, shape: &[i64], raw: &Bytes) -> bool {
     element_count(shape).is_some_and(|count| elements::count(data_type, raw) == Some(count))
 }

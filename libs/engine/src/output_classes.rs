@@ -1,4 +1,4 @@
-//! Finds the classes that the columns of a model's outputs stand for: in its engine, its ONNX graph, or the option
+//! Finds the classes that the columns of a model's outputs represent: in its engine, its ONNX graph, or the option
 //! `classes`.
 
 use std::cell::LazyCell;
@@ -19,9 +19,9 @@ use crate::output_ref::{are_numbered, is_same_class, listed};
 use crate::score::is_probability;
 use crate::tensor::respond::class_names;
 
-/// Its key in `starling.json`.
+/// The option's key in `starling.json`.
 pub const CLASSES_OPTION: &str = "classes";
-/// The names are part of each node's report and of the state, so a version keeps no more.
+/// Size limit for a version's class names, which are part of each node's report and of the state.
 const BYTES_MAX: usize = 16 << 10;
 
 /// One of a model's own outputs, as its engine describes it or a run has shown it.
@@ -88,7 +88,7 @@ fn of_classifier(graph: &GraphProto) -> Option<Vec<String>> {
     class_lists(graph.node.iter().flat_map(|node| &node.attribute)).map(names_in)
 }
 
-/// They are sorted, as the columns of its matrix are.
+/// The classes of a `ZipMap`, sorted like the columns of its matrix.
 fn of_zip_map(graph: &GraphProto, output: &str) -> Option<Vec<String>> {
     let zip_maps = Vec::from_iter(graph.node.iter().filter(|node| node.op_type == "ZipMap"));
     let own =

@@ -18,7 +18,7 @@ use crate::output_classes::{of_columns, of_output};
 use crate::output_ref::{Element, OutputRef};
 use crate::tensor::columns_out::OutputColumn;
 
-/// Its key in `starling.json`.
+/// The option's key in `starling.json`.
 pub const OUTPUT_MAP_OPTION: &str = "output_map";
 /// Feature level from which every node maps outputs.
 pub const OUTPUT_MAP_SINCE: FeatureLevel = FeatureLevel::new(17);
@@ -33,7 +33,7 @@ pub(crate) struct MappedOutput {
     pub name: String,
     /// The model's own output. Until the map is resolved, it is written with its element.
     pub from: String,
-    /// The place in each row, from 0.
+    /// The index in each row, from 0.
     pub element: Option<usize>,
     pub is_by_name: bool,
     pub data_type: Option<DataType>,
@@ -128,7 +128,7 @@ impl OutputMap {
         self.0.iter().filter_map(of).collect()
     }
 
-    /// Returns the place of each source among the model's own outputs, and the mapped outputs.
+    /// Returns the index of each source among the model's own outputs, and the mapped outputs.
     pub(crate) fn specs(&self, own: &[TensorSpec]) -> Result<(Vec<usize>, Vec<TensorSpec>), String> {
         let of = |mapped: &MappedOutput| {
             let place = own.iter().position(|spec| spec.name == mapped.from).ok_or_else(|| {
@@ -209,7 +209,7 @@ impl MappedOutput {
         Ok(TensorSpec { name: name.clone(), data_type, shape, optional: false })
     }
 
-    /// No error has a value of the output.
+    /// Errors contain no output values.
     pub(crate) fn apply(&self, own: &OutputColumn) -> Result<OutputColumn, String> {
         let from = &self.from;
         let data_type = self.data_type.unwrap_or(own.data_type);

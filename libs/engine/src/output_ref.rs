@@ -1,9 +1,9 @@
 //! Names an output, or one element of each of its rows: `probabilities`, `probabilities[2]` or `probabilities[fraud]`.
 //! All settings that name an element take these forms. Pure.
 
-/// Begins a class that would otherwise be read as a position.
+/// Prefix of a class that would otherwise be read as a position.
 const CLASS_PREFIX: &str = "class=";
-/// Most classes that a message lists.
+/// Maximum number of classes that a message lists.
 const LISTED_MAX: usize = 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,14 +78,14 @@ pub fn position_of(classes: &[String], class: &str) -> Option<usize> {
 
 /// `1`, `1.0` and `True` are the same class.
 pub fn is_same_class(one: &str, other: &str) -> bool {
-    // Long whole numbers differ even where their floats do not.
+    // Long integers differ even where their floats do not.
     if let (Ok(one), Ok(other)) = (one.parse::<i128>(), other.parse::<i128>()) {
         return one == other;
     }
     one == other || value_of(one).is_some() && value_of(one) == value_of(other)
 }
 
-/// `None` for a class that is a word.
+/// `None` for a class that is not numeric.
 pub fn value_of(class: &str) -> Option<f64> {
     match class.to_lowercase().as_str() {
         "true" => Some(1.0),
@@ -94,7 +94,7 @@ pub fn value_of(class: &str) -> Option<f64> {
     }
 }
 
-/// Whether the classes are 0, 1, 2 and so on. A label encoder gives these numbers anew when a class is added.
+/// Whether the classes are 0, 1, 2 and so on. A label encoder reassigns these numbers when a class is added.
 pub fn are_numbered(classes: &[String]) -> bool {
     classes.iter().zip(0_u32..).all(|(class, position)| value_of(class) == Some(position.into()))
 }

@@ -13,7 +13,7 @@ pub type ParameterMap = HashMap<String, InferParameter>;
 pub const COUNT_WITH: &str = "starling_count_with";
 /// With true, a request that is counted later gets its defaults while a store fails, and does not wait.
 pub const DEFAULT_ON_OUTAGE: &str = "starling_default_on_outage";
-/// Says from which fields a stream has made inputs, as a JSON list of `[[field, ...], input]`.
+/// The fields from which a stream has derived inputs, as a JSON list of `[[field, ...], input]`.
 pub const MAPPED: &str = "starling_mapped";
 pub const QUIET: &str = "starling_quiet";
 /// A request with false gets all rows in its own order.
@@ -33,7 +33,7 @@ pub const RESOLVED_CELLS: &str = "starling_resolved_cells";
 enum Kind {
     /// A caller sets it on a request, and it is logged. A Python model may declare such a name.
     Logged,
-    /// A caller sets it on a request. It only says how to answer, so it is not logged.
+    /// A caller sets it on a request. It only controls the response, so it is not logged.
     Control,
     /// Describes the values of a tensor.
     OfTensor,

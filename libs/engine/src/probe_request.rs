@@ -7,7 +7,7 @@ use starling_tensors::{Scalar, element_count};
 
 use super::tensor::check::{CheckedInput, CheckedRequest, InputData};
 
-/// Most elements of an input. Larger inputs would cost more than the probe is worth.
+/// Maximum number of elements of an input. Larger inputs would cost more than the probe is worth.
 const ELEMENTS_MAX: usize = 1 << 20;
 const NUMBER: f32 = 0.5;
 /// Size of the largest client request that is kept as a probe.

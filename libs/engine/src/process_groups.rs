@@ -8,10 +8,11 @@ use parking_lot::Mutex;
 
 use crate::memory::field;
 
-/// Most ancestors of a process that are looked at. The numbers may change during a pass, and so form a circle.
+/// Maximum number of ancestors of a process that are examined. The PIDs may change during a pass, and so form
+/// a cycle.
 const ANCESTORS_MAX: usize = 64;
 
-/// The process groups of one version, each by the number of its first process. Clones share them.
+/// The process groups of one version, each by the PID of its leader. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub struct ProcessGroups(Arc<Mutex<BTreeSet<i32>>>);
 
@@ -85,7 +86,7 @@ fn sizes(root: &Path, leaders: &BTreeSet<i32>) -> HashMap<i32, u64> {
     members.into_iter().map(|(leader, numbers)| (leader, of_group(&numbers))).collect()
 }
 
-/// The name of a process stands in parentheses, and may have any characters.
+/// The name of a process is in parentheses, and may have any characters.
 fn parse(stat: &[u8]) -> Option<Process> {
     let after_name = stat.rsplit(|byte| *byte == b')').next()?;
     let mut fields =

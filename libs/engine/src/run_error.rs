@@ -50,11 +50,11 @@ const ITS_REASON: &str = "Status Message: ";
 /// Precedes the reason in the name of a node that fails on purpose. The Python client adds such nodes to a graph, to
 /// refuse values that the model's library does not accept.
 const GUARD_NAME: &str = "Name:'starling: ";
-/// Causes that lie outside the request. If an operator fails for any other reason, its inputs caused the
+/// Causes that are outside the request. If an operator fails for any other reason, its inputs caused the
 /// failure, because everything else in a model is the same in every run.
 const BEYOND_THE_REQUEST: [&str; 7] =
     ["terminate flag", "bad_alloc", "CUDA", "CUBLAS", "CUDNN", "cuDNN", "TensorRT EP"];
-/// The runtime's words for a lack of memory, each with the remedy. The first means the limit of a version's arena.
+/// The runtime's out-of-memory messages, each with the remedy. The first means the limit of a version's arena.
 const MEMORY_ERRORS: [(&str, &str); 4] = [
     (
         "Available memory of",

@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 
 use super::python::ModelProcess;
 
-/// Every run in one place, such as an instance, is given the same stop.
+/// A cancellation handle, shared by all runs of one owner, such as an instance.
 pub struct RunStop {
     runtime: RunOptions,
     freeing_runtime: RunOptions,
@@ -56,7 +56,7 @@ impl RunStop {
         self.runtime.terminate().and_then(|()| self.freeing_runtime.terminate())
     }
 
-    /// Ends the current run because nobody waits for it, if the session can go on afterwards. The answer says
+    /// Ends the current run because no caller waits for it, if the session can go on afterwards. Returns
     /// whether [`Self::allow_again`] must be called before the next run.
     pub fn end_abandoned(&self) -> bool {
         // To load a model into another process takes longer than most runs.
@@ -82,7 +82,7 @@ impl RunStop {
         &self.freeing_runtime
     }
 
-    /// Has [`Self::end`] kill the process for as long as `run` takes. Returns `None` if runs were ended before.
+    /// Lets [`Self::end`] kill the process while `run` executes. Returns `None` if runs were ended before.
     pub(super) fn run_in<T>(&self, process: &Arc<ModelProcess>, run: impl FnOnce() -> T) -> Option<T> {
         let mut processes = self.processes.lock();
         if processes.are_ended {

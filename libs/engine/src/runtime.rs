@@ -41,13 +41,13 @@ use starling_reason::Reason;
 /// Feature level from which nodes load a version with the signature that it was registered with.
 const REGISTERED_SIGNATURES_SINCE: FeatureLevel = FeatureLevel::new(13);
 
-/// The loaded library, and the equipment of its sessions. Cheap to clone.
+/// The loaded library, and the options of its sessions. Cheap to clone.
 #[derive(Clone)]
 pub struct EngineContext {
     loaded: Arc<Loaded>,
     runtime_options: Arc<EngineOptions>,
     pub(super) log: Arc<RuntimeLog>,
-    /// Counts the texts that were cut for the sessions of one version; `None` outside a node.
+    /// Counts the texts that were truncated for the sessions of one version; `None` outside a node.
     pub(super) texts_cut: Option<IntCounter>,
     /// The processes of the sessions of one version.
     pub processes: ProcessGroups,
@@ -57,13 +57,13 @@ pub struct EngineContext {
     pub(super) lowest_level: FeatureLevel,
     /// False while some nodes of the cluster lack the tree engine.
     pub has_tree_engine: bool,
-    /// Whether a model with own code gets a warning that says if it would compile.
+    /// Whether a model with custom code gets a warning about whether it would compile.
     pub(super) gives_advice: bool,
-    /// Those of the model whose session is being opened.
+    /// The GPU options of the model whose session is being opened.
     pub(super) gpu_options: Option<Arc<GpuOptions>>,
     /// Set for a version that answers requests.
     pub run_rows: Option<RunRows>,
-    /// That of the session that is being opened.
+    /// The TensorRT options of the session that is being opened.
     pub(super) engine_plan: Option<Arc<EnginePlan>>,
     /// Only a node sets them. All clones share them.
     pub(super) remote_services: Arc<OnceLock<Arc<dyn RemoteServices>>>,
@@ -84,7 +84,7 @@ pub struct EngineOptions {
     pub cuda_tf32: bool,
     /// Libraries of custom operators, registered with every session.
     pub custom_op_libraries: Vec<PathBuf>,
-    /// Whether a model file may refer to data files beside it, because the user chose the folder. In a node
+    /// Whether a model file may refer to data files next to it, because the user chose the folder. In a node
     /// this is false, because one folder holds the files of all models.
     pub has_data_beside: bool,
     /// Folder for the engines of TensorRT; `None` if they are not kept.
@@ -93,7 +93,7 @@ pub struct EngineOptions {
     pub python: Option<PythonSettings>,
     /// Signature of the registered version that is opened; `None` for a new push or a local file.
     pub registered: Option<Arc<Signature>>,
-    /// Compiles own code as for `engine: native`, but leaves a model that does not compile in Python.
+    /// Compiles custom code as for `engine: native`, but leaves a model that does not compile in Python.
     pub tries_own_code: bool,
 }
 
@@ -133,7 +133,7 @@ struct Loaded {
 #[derive(Debug, thiserror::Error)]
 #[error("ONNX Runtime was not found; looked at: {}. Set ORT_DYLIB_PATH to libonnxruntime.so, or `pip install onnxruntime`{}", .looked_at.join(", "), .reason)]
 pub struct RuntimeNotFound {
-    /// All places that were searched, in order.
+    /// All locations that were searched, in order.
     pub looked_at: Vec<String>,
     /// Reason why a library that was found could not be loaded; else empty.
     pub reason: String,
@@ -145,7 +145,7 @@ static LOADED: Mutex<Option<EngineContext>> = Mutex::new(None);
 impl EngineContext {
     /// Searches `ORT_DYLIB_PATH`, the folder of the binary, installed `onnxruntime` Python packages and the
     /// system's library path, and loads the first library that works. If `ORT_DYLIB_PATH` is set, no other
-    /// place is searched. Blocking: may ask `python3`, for 5 seconds at most.
+    /// location is searched. Blocking: may ask `python3`, for 5 seconds at most.
     pub fn find_and_load() -> Result<Self, RuntimeNotFound> {
         load_once(library_search::candidates)
     }
@@ -154,7 +154,7 @@ impl EngineContext {
         load_once(|| library_search::in_folder(folder))
     }
 
-    /// Returns the same library with this equipment, after trying every device and library. Blocking.
+    /// Returns a context with these options, after trying every device and library. Blocking.
     pub fn with_options(&self, runtime_options: EngineOptions) -> Result<Self, RuntimeSetupError> {
         let configured = Self { runtime_options: Arc::new(runtime_options), ..self.clone() };
         session_options::check_custom_operators(&configured).map_err(RuntimeSetupError::CustomOperators)?;
@@ -169,15 +169,15 @@ impl EngineContext {
         session_options::check_device(self, device).map_err(RuntimeSetupError::Device)
     }
 
-    /// Returns the same library for the sessions of one version. Messages that the runtime logs about them
-    /// carry the name of the version.
+    /// Returns a context for the sessions of one version. Messages that the runtime logs about them carry the
+    /// name of the version.
     pub fn for_version(&self, version: VersionKey, texts_cut: IntCounter) -> Self {
         let model = Some(version.model.to_string());
         let log = Arc::new(RuntimeLog::about(version));
         Self { model, log, texts_cut: Some(texts_cut), processes: ProcessGroups::default(), ..self.clone() }
     }
 
-    /// Returns the same library for inspecting a push to this model.
+    /// Returns a context for inspecting a push to this model.
     pub fn for_model(self, model: Option<&str>) -> Self {
         Self { model: model.map(str::to_owned), ..self }
     }
@@ -187,15 +187,15 @@ impl EngineContext {
         let _ = self.remote_services.set(services);
     }
 
-    /// Returns the same library for opening a version that was registered with this signature, perhaps by an
-    /// earlier release.
+    /// Returns a context for opening a version that was registered with this signature, perhaps by an earlier
+    /// release.
     pub fn with_registered(self, signature: Arc<Signature>) -> Self {
         let runtime_options =
             Arc::new(EngineOptions { registered: Some(signature), ..(*self.runtime_options).clone() });
         Self { runtime_options, ..self }
     }
 
-    /// Returns the same library for opening a version with this environment. See [`PythonSettings`].
+    /// Returns a context for opening a version with this environment. See [`PythonSettings`].
     pub fn with_packages(self, packages: Option<&str>, forbids_fallback: bool) -> Self {
         let mut options = (*self.runtime_options).clone();
         if let Some(python) = &mut options.python {
@@ -205,8 +205,8 @@ impl EngineContext {
         Self { runtime_options: Arc::new(options), ..self }
     }
 
-    /// Returns the same library for further sessions of the model that `first` has opened, and of no other. A Python
-    /// model is then not exported and checked again: they share its compiled form, or stay in Python.
+    /// Returns a context for further sessions of the model that `first` has opened, and of no other. A Python model
+    /// is then not exported and checked again: they share its compiled form, or stay in Python.
     pub fn like(&self, first: &ModelSession) -> Self {
         Self { compilation: first.compilation().map(Arc::new), ..self.clone() }
     }
@@ -234,7 +234,7 @@ impl EngineContext {
         Self { gpu_options: Some(Arc::new(options)), ..self.clone() }
     }
 
-    /// The plan of the Python model that this library opens, if it was compiled. See [`Self::like`].
+    /// The plan of the Python model that this context opens, if it was compiled. See [`Self::like`].
     pub(crate) fn plan_file(&self) -> Option<&[u8]> {
         self.compilation.as_ref()?.compiled.as_ref()?.plan_file()
     }
@@ -245,7 +245,7 @@ impl EngineContext {
         self.runtime_options.registered.as_deref()
     }
 
-    /// Returns the same library for inspecting a push to a cluster whose lowest feature level is `lowest`.
+    /// Returns a context for inspecting a push to a cluster whose lowest feature level is `lowest`.
     pub fn for_cluster_at(self, lowest: FeatureLevel) -> Self {
         Self {
             lowest_level: lowest,
@@ -333,9 +333,9 @@ impl EngineContext {
     }
 
     /// Loads a model from its file or folder, and reads its signature. Runs rows alone and together, so that
-    /// `batchable` says what the trial has shown or the `settings` ask for, and not only what the model
-    /// declares. For a Python model that is not enough: see [`super::batching::declared_batching`]. Then runs the golden
-    /// samples of the folder. Blocking; a trial ends after 10 seconds, a sample after 30.
+    /// `batchable` reflects what the trial has shown or the `settings` ask for, and not only what the model declares.
+    /// For a Python model that is not enough: see [`super::batching::declared_batching`]. Then runs the golden samples
+    /// of the folder. Blocking; a trial ends after 10 seconds, a sample after 30.
     pub fn inspect(&self, path: &Path, settings: &VersionSettings) -> Result<Inspection, LoadError> {
         self.inspect_and_keep(path, settings).map(|(inspection, _)| inspection)
     }
@@ -421,7 +421,7 @@ fn load(path: &Path) -> Result<EngineContext, String> {
     })
 }
 
-/// Reads the version from the names of the library's symbols, such as `VERS_1.32.0`, which stand near the
+/// Reads the version from the names of the library's symbols, such as `VERS_1.32.0`, which are near the
 /// beginning of the file. The C interface of the library has the version as well, but the binding does not
 /// offer it.
 fn version_of(path: &Path) -> String {

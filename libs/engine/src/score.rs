@@ -18,12 +18,13 @@ pub struct Score {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose<'a> {
-    /// The scores of all classes will do. Of several picked elements, that of the `positive` class counts.
+    /// The scores of all classes are acceptable. Among several picked elements, that of the `positive` class
+    /// counts.
     Classification {
         positive: Option<&'a str>,
     },
     Regression,
-    /// It takes one number for each row.
+    /// Ranking needs one number for each row.
     Ranking,
 }
 
@@ -128,7 +129,8 @@ fn to_measure(
     only(outputs, classes, |spec| is_number(spec) && Some(rank(spec)) == best)
 }
 
-/// A single float comes first, and then the class 1 of the classes 0 and 1. The second of two words could be `skip`.
+/// A single float comes first, and then the class 1 of the classes 0 and 1. Named classes are not guessed, because
+/// the second of two could be `skip`.
 fn to_rank_by(outputs: &[TensorSpec], classes: &[OutputClasses]) -> Result<Score, ScoreError> {
     let is_by_class = |spec: &TensorSpec| {
         let is_named = is_probability(&spec.name) || !of_columns(classes, &spec.name).is_empty();

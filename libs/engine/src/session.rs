@@ -1,4 +1,5 @@
-//! An open model, whatever engine runs it. Workers, trials, golden samples and warming up know only this.
+//! An open model, whatever engine runs it. Workers, trials, golden samples and warming up use only this
+//! interface.
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -39,7 +40,7 @@ pub struct RunOutput {
     /// Outputs of a Python model outside its signature, by name: scores that were requested, as FP64, and fields that
     /// its sample did not produce, as BYTES.
     pub extras: Vec<(String, OutputColumn)>,
-    /// Takes the place of `columns` if the caller gets a service's answer as it is.
+    /// Replaces `columns` if the caller gets a service's response as it is.
     pub relayed: Option<Box<RemoteAnswer>>,
     pub began: Instant,
     pub ended: Instant,
@@ -65,7 +66,7 @@ struct SeenOutput {
 
 struct MappedOutputs {
     map: OutputMap,
-    /// The place of each source among the engine's outputs.
+    /// The index of each source among the engine's outputs.
     places: Vec<usize>,
     declared: Signature,
     kinds: Vec<OutputKind>,
@@ -442,7 +443,7 @@ impl ModelSession {
         if let Engine::Remote(session) = &self.engine { session.contract() } else { None }
     }
 
-    /// Says what the next run of a remote version passes on to its service.
+    /// Specifies what the next run of a remote version passes on to its service.
     pub fn set_terms(&mut self, terms: impl FnOnce() -> CallTerms) {
         if let Engine::Remote(session) = &mut self.engine {
             session.terms = terms();
@@ -480,7 +481,7 @@ impl ModelSession {
         }
     }
 
-    /// Whether the declaration says everything, so that no trial has to show what it leaves open.
+    /// Whether the declared signature is complete, so that no trial run is needed.
     pub(crate) fn is_fully_declared(&self) -> bool {
         matches!(self.engine, Engine::Text(_) | Engine::Remote(_))
     }
@@ -490,7 +491,7 @@ impl ModelSession {
         if let Engine::Onnx(session) = &self.engine { session.takes_any_number_of_rows() } else { true }
     }
 
-    /// Reason why rows may change each other's answers whatever a trial shows, as in arbitrary code.
+    /// Reason why rows may change each other's predictions whatever a trial shows, as in arbitrary code.
     pub fn may_mix_rows(&self) -> Option<&str> {
         self.process()?.description.may_mix_rows.as_deref()
     }
@@ -516,8 +517,8 @@ impl ModelSession {
         }
     }
 
-    /// Explains why the model may now answer differently than in a release that had a fault; `None` if it does not.
-    /// Golden samples that such a release recorded must not keep a registered version from loading.
+    /// Explains why the model may now predict differently than in a release that had a fault; `None` if it does
+    /// not. Golden samples that such a release recorded must not keep a registered version from loading.
     pub fn correction(&self) -> Option<&str> {
         match &self.engine {
             Engine::Chain(chain) => chain.pickles()?.correction(),
@@ -528,7 +529,8 @@ impl ModelSession {
         }
     }
 
-    /// Doubts about a Python model that do not keep it from loading, such as another version of its library.
+    /// Warnings about a Python model that do not keep it from loading, such as another version of its
+    /// library.
     pub fn warnings(&self) -> &[String] {
         match &self.engine {
             Engine::Chain(chain) => chain.pickles().map_or(&[], Self::warnings),
@@ -584,7 +586,7 @@ impl ModelSession {
         InputRules { categories: category_rows::known_texts(path, session.declared()), ..self.input_rules() }
     }
 
-    /// Most bytes of requests that run together; `None` if only their rows count.
+    /// Maximum number of bytes of requests that run together; `None` if only their rows count.
     pub fn shared_bytes_max(&self) -> Option<usize> {
         self.reads_texts().then_some(self.limits().shared_text_bytes)
     }
@@ -692,7 +694,7 @@ impl ModelSession {
         self.trees().map(|trees| trees.heap_bytes() as u64)
     }
 
-    /// Has `act` called with the reason if the session is lost before it is dropped.
+    /// Calls `act` with the reason if the session is lost before it is dropped.
     pub fn when_lost(&self, act: impl FnOnce(String) + Send + 'static) {
         if let Some(session) = self.process() {
             session.when_lost(act);

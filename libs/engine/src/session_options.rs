@@ -58,7 +58,7 @@ impl SessionOptions {
         })
     }
 
-    /// Opens a session for a graph in memory, whose weights lie in a file of `folder`. The file must not be a
+    /// Opens a session for a graph in memory, whose weights are in a file of `folder`. The file must not be a
     /// link, because the runtime refuses links that lead out of the folder. Blocking.
     pub(crate) fn open_graph(
         &self,

@@ -1,4 +1,4 @@
-//! Lends the sessions of a model outside a node to the threads that run it.
+//! A pool of sessions for the threads that run a model outside a node.
 //!
 //! Where each session is a process that has loaded the model by itself, there is one at first. Others follow
 //! once all have been busy for as long as loading takes, so that small tables do not wait for them.
@@ -14,8 +14,8 @@ use crate::EngineContext;
 
 /// Longest time that `stop` waits for terminated runs to end.
 const STOP_TIME_MAX: Duration = Duration::from_secs(5);
-/// Most processes that may end one after the other. To find a row that ends them, each half of its run is
-/// tried.
+/// Maximum number of processes that may crash in a row. To find a row that crashes them, each half of its run
+/// is tried.
 const LOST_IN_A_ROW_MAX: u32 = 20;
 
 pub(super) struct SessionPool {
@@ -30,13 +30,13 @@ struct Sessions {
     busy: usize,
     /// Number of processes that are loading the model.
     loading: usize,
-    /// Most processes at the same time.
+    /// Maximum number of processes at the same time.
     processes_max: usize,
     lost_in_a_row: u32,
     is_stopped: bool,
 }
 
-/// Says how processes that load the model are started.
+/// Specifies how processes that load the model are started.
 pub(super) struct Processes {
     pub runtime: EngineContext,
     pub path: PathBuf,
@@ -84,14 +84,14 @@ impl SessionPool {
             match opened {
                 Ok(session) => sessions.idle.push(session),
                 Err(error) if sessions.count() == 0 => return Some(Err(error.to_string())),
-                // The processes that have started go on alone.
+                // The pool stops growing, and uses the processes that it has.
                 Err(_) => sessions.processes_max = sessions.count(),
             }
         }
         None
     }
 
-    /// Takes a session back. If its process has ended, another one may take its place: then this returns true.
+    /// Takes a session back. If its process has ended, another one may replace it: then this returns true.
     pub(super) fn give_back(&self, session: ModelSession) -> bool {
         let session = Some(session).filter(|session| session.loss().is_none());
         let mut sessions = self.sessions.lock();
@@ -125,8 +125,8 @@ impl Sessions {
     }
 }
 
-/// Most processes for so many `runs` at the same time, if each takes this memory. Half of the machine's is left
-/// to others.
+/// Maximum number of processes for so many `runs` at the same time, if each takes this memory. Half of the
+/// machine's is left to others.
 pub(super) fn processes_max(runs: usize, process_bytes: u64, machine_bytes: Option<u64>) -> usize {
     let in_memory = machine_bytes.unwrap_or_default() / 2 / process_bytes.max(1);
     runs.min(in_memory as usize).max(1)

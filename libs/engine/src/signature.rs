@@ -24,7 +24,7 @@ use crate::{EngineContext, LoadError};
 
 /// If a model has more inputs with defaults than this, they are its weights.
 const DEFAULT_INPUTS_MAX: usize = 64;
-/// ONNX Runtime says this if none of a session's providers has an operator.
+/// ONNX Runtime's error if none of a session's providers implements an operator.
 const NO_KERNEL: &str = "Could not find an implementation";
 
 #[derive(Debug, Clone, PartialEq)]
@@ -208,7 +208,7 @@ fn check_gpu_options(
                 .into(),
         );
     }
-    // If the files cannot be read, opening them says why.
+    // If the files cannot be read, opening them reports the reason.
     runtime.kind_of(path).map_or(Ok(()), |kind| options.check(kind, settings.device))
 }
 
@@ -304,7 +304,7 @@ pub(crate) fn take_any_number_of_rows(inputs: &[Outlet]) -> bool {
 }
 
 /// Whether outputs are declared with one row, while the rest of the declaration allows many. Some exporters
-/// of tree ensembles write this, although the model gives an answer for each row.
+/// of tree ensembles write this, although the model gives a prediction for each row.
 pub(crate) fn declares_one_answer(session: &ModelSession) -> bool {
     let declared = session.declared();
     let mut outputs = declared.outputs.iter().map(|spec| spec.shape.first());

@@ -8,7 +8,7 @@ use std::path::Path;
 use encoding_rs::{UTF_16BE, UTF_16LE};
 use encoding_rs_io::DecodeReaderBytesBuilder;
 
-/// Reason why a text cannot be read. Its words follow "cannot be read: ".
+/// Reason why a text cannot be read. Its message follows "cannot be read: ".
 #[derive(Debug, thiserror::Error)]
 pub enum TextError {
     #[error(transparent)]
@@ -44,7 +44,7 @@ pub fn read(source: impl Read, bytes_max: u64) -> Result<String, TextError> {
 }
 
 /// Converts a text to UTF-8, without a byte-order mark. Bytes that are not UTF-16 pass unchanged, so that the
-/// caller can say where the text is not valid.
+/// caller can report where the text is not valid.
 pub fn utf8(mut source: impl Read) -> io::Result<impl Read> {
     let mut head = Vec::with_capacity(2);
     source.by_ref().take(2).read_to_end(&mut head)?;

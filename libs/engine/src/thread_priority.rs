@@ -51,9 +51,9 @@ fn set_idle_priority() -> io::Result<()> {
     Ok(rustix::process::setpriority_process(None, 19)?)
 }
 
-/// Runs long work that no request waits for on a nice thread. Threads that the work starts are nice as well,
-/// for as long as they live. The work continues if the caller stops waiting. Returns an error if the work
-/// panics.
+/// Runs long work that no request waits for on a low-priority thread. Threads that the work starts inherit
+/// that priority, for as long as they live. The work continues if the caller stops waiting. Returns an error
+/// if the work panics.
 pub async fn in_background<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {

@@ -1,8 +1,8 @@
-//! Explains answers to requests that ask for it, on the node that gives the answer. The factors stand beside the
-//! answer, as parameters. If there are none, the answer comes all the same, with the reason.
+//! Adds SHAP values (factors) to the response if a request asks for them. They are computed on the node that ran
+//! the model, and returned as response parameters. If that fails, the prediction is returned with the reason.
 //!
 //! ```text
-//! request with `factors: 4` ──► answer ──► explanation, behind all requests ──► parameters of the answer
+//! request with `factors: 4` ──► prediction ──► explanation, at low priority ──► response parameters
 //! ```
 
 mod wire;
@@ -28,30 +28,30 @@ use crate::versions::host::LoadedVersion;
 
 /// Parameter of a request that asks for this many factors, or with `true` for as many as the model declares.
 pub const WANTED: &str = "factors";
-/// Parameters of an answer: the factors as JSON, or the reason why there are none.
+/// Parameters of a response: the factors as JSON, or the reason why there are none.
 pub const FACTORS: &str = "starling_factors";
 pub const MISSING: &str = "starling_factors_missing";
 /// Longest time for an explanation.
 const EXPLAINED_WITHIN: Duration = Duration::from_secs(10);
-/// Share of the caller's remaining time that an explanation may take, so that the answer is sent in time.
+/// Share of the caller's remaining time that an explanation may take, so that the response is sent in time.
 const SHARE_OF_TIME: f64 = 0.8;
-/// Most rows of a request that are explained.
+/// Maximum number of rows of a request that are explained.
 const ROWS_MAX: i64 = 100;
 
-/// The background of a version, and the settings for explaining its answers.
+/// The background data of a version, and the settings for explaining its predictions.
 #[derive(Debug)]
 pub struct ExplanationSetup {
-    /// Most factors that an answer names.
+    /// Maximum number of factors in a response.
     top: usize,
     options: FactorOptions,
-    /// SHA-256 of the background, which answers repeat.
+    /// SHA-256 of the background data. Responses include it.
     digest: String,
     background: ModelInferRequest,
-    /// Made for the first answer after the version was loaded.
+    /// Created for the first explanation after the version was loaded.
     explainer: ArcSwap<OnceCell<Result<Arc<Explainer>, ExplainerError>>>,
 }
 
-/// The bases of all versions whose models declare factors. Without one, the reason is known.
+/// For each version whose model declares explanations: its setup, or the reason why it has none.
 type Bases = HashMap<VersionId, Result<Arc<ExplanationSetup>, String>>;
 
 #[derive(Default)]
@@ -59,7 +59,7 @@ pub struct Explaining {
     bases: ArcSwap<Bases>,
 }
 
-/// A request whose answer is to be explained.
+/// A request whose prediction is to be explained.
 pub(crate) struct PendingExplanation {
     pub(crate) request: ModelInferRequest,
     /// Number of factors that the request asks for.
@@ -109,7 +109,7 @@ impl Explaining {
         }
     }
 
-    /// Adds the factors of an answer that was given here. `version` is `None` if it was unloaded since.
+    /// Adds the factors of a prediction that this node made. `version` is `None` if it was unloaded since.
     pub(crate) async fn explain(
         &self,
         pending: PendingExplanation,
@@ -161,7 +161,7 @@ impl Explaining {
     }
 }
 
-/// Says why an answer of a peer has no factors, if the peer does not say it.
+/// Adds a reason to a peer's response that has neither factors nor a reason.
 pub(crate) fn note_if_missing(response: &mut ModelInferResponse) {
     if ![FACTORS, MISSING].iter().any(|told| response.parameters.contains_key(*told)) {
         note(MISSING, "the node that answered runs an older release".to_owned(), response);

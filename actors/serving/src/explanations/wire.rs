@@ -1,4 +1,5 @@
-//! Converts factors to the form that responses and commands show: the strongest first, and the sum of all others.
+//! Converts factors to the format that responses and commands show: the strongest first, and the sum of all
+//! others.
 
 use starling_domain::Signature;
 use starling_engine::explanations::{Attribution, ExplainedOutput, Explainer, FactorSign, Scale};
@@ -43,7 +44,7 @@ fn row(signature: &Signature, factors: Attribution, direction: FactorSign, top: 
     }
 }
 
-/// The output alone if a row of it has one number.
+/// Formats the explained output. The name has no index if each row is a single number.
 fn named(signature: &Signature, target: &ExplainedOutput) -> String {
     let declared = signature.outputs.iter().find(|output| output.name == target.output);
     let is_single = declared.is_some_and(|output| matches!(output.shape[..], [] | [_] | [_, 1]));

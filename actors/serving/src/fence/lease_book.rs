@@ -10,9 +10,9 @@ use starling_proto::peer::RenewLeaseRequest;
 use starling_proto::peer::renew_lease_request::Obstacle;
 use tokio::sync::watch;
 
-/// Most nodes that are remembered, more than a cluster has.
+/// Maximum number of nodes that are remembered, more than a cluster has.
 const NODES_MAX: usize = 4_096;
-/// Most obstacles that one node may report.
+/// Maximum number of obstacles that one node may report.
 const OBSTACLES_MAX: usize = 1_024;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub struct LeaseReports {
 
 impl LeaseReports {
     /// Records a node's report. This must happen before the lease is given, so that the recorded time is
-    /// never earlier than the start of the lease. If it returns false, there is no room and no lease may be
+    /// never earlier than the start of the lease. If it returns false, the table is full and no lease may be
     /// given.
     #[must_use]
     pub fn record(&self, request: &RenewLeaseRequest, at: Instant) -> bool {

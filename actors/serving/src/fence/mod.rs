@@ -1,9 +1,9 @@
-//! Fences of routes. No node uses new weights before every node can, and the log records from when on no node
-//! uses older ones.
+//! Fences make traffic switches atomic. No node uses new weights before every node can, and the Raft log
+//! records when the last node has stopped using older ones.
 //!
 //! ```text
-//! node:   renewal  asks the leader for a lease, and says how far it is
-//! leader: lease_book keeps what nodes say → plan (pure) → controller proposes the next step
+//! node:   renewal  asks the leader for a lease, and reports its applied index
+//! leader: lease_book keeps the reports → plan (pure) → controller proposes the next step
 //! ```
 //!
 //! Fences rest on one rule: a node uses the weights of a fenced route only while it has a [`Lease`], and a

@@ -20,12 +20,12 @@ use crate::placement::readiness_view::ReadinessView;
 use crate::routing::routing_feed::RoutingFeed;
 use crate::routing::routing_table::{RoutedModel, RoutingTable};
 
-/// The lease is renewed several times before it expires, so that a lost answer does no harm.
+/// The lease is renewed several times before it expires, so that a lost response does no harm.
 const RENEW_EVERY: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
-/// A node that has just started or was paused finds its leader within this time. A node that is cut off has
-/// failed for longer by the time its lease expires.
+/// A node that has just started or was paused finds its leader within this time. A node that is partitioned
+/// has failed for longer by the time its lease expires.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 pub struct LeaseManager {
@@ -57,7 +57,7 @@ pub struct LeaseState {
     failed: Option<(Instant, Instant)>,
 }
 
-/// Facts that the leader is told at once, not only when the lease is renewed.
+/// Changes that are reported to the leader at once, without waiting for the next renewal.
 #[derive(Debug, PartialEq, Eq)]
 struct UrgentFacts {
     leader: Option<NodeId>,
@@ -81,8 +81,8 @@ impl LeaseState {
         Self { failed: Some((first, asked_at)), ..self }
     }
 
-    /// Since when this node has been cut off; `None` if it is not. It counts as cut off once its lease has
-    /// expired and its attempts have failed for a while.
+    /// Since when this node has been partitioned; `None` if it is not. It counts as partitioned once its
+    /// lease has expired and its attempts have failed for a while.
     pub fn cut_off_since(&self) -> Option<Instant> {
         let (first, newest) = self.failed?;
         (newest >= self.expires && newest >= first + PATIENCE).then_some(self.heard)
@@ -195,7 +195,7 @@ impl LeaseManager {
             return Err(format!("node {} is not a member", request.node_id));
         }
         // An unhealthy node would hold up the next step for as long as it keeps asking. Without a new lease it is
-        // cut off, and the step goes ahead once its old lease has expired.
+        // partitioned, and the step goes ahead once its old lease has expired.
         let is_unhealthy =
             self.parts.peers.health().borrow().problems.contains_key(&NodeId::new(request.node_id));
         let is_behind = || self.news().is_some_and(|news| request.routed_index < news.newest_change.get());

@@ -1,5 +1,5 @@
-//! Lets a stopping node wait until other nodes have loaded the versions that only it holds. They begin by
-//! themselves, because a stopping node is no candidate for placement.
+//! Lets a stopping node wait until other nodes have loaded the versions that only it holds. They start
+//! loading automatically, because a stopping node is no candidate for placement.
 
 use std::time::Duration;
 

@@ -17,12 +17,12 @@ use starling_proto::inference::{InferParameter, InferTensorContents, ModelInferR
 use starling_tensors::missing::{MISSING_PARAMETER, NULL_PARAMETER, STRINGS_PARAMETER};
 use starling_tensors::{bytes_elements, element_count, elements};
 
-/// With more contents than these, copying them would cost more than a clone, which shares them.
+/// Above this size, copying the contents costs more than a clone, which shares them.
 const ROW_BYTES_MAX: usize = 16 << 10;
 /// Limits of the layouts that each thread remembers.
 const LAYOUTS_MAX: usize = 32;
 const LAYOUT_BYTES_MAX: usize = 64 << 10;
-/// These only tell a client how to show an output. The log does not read them.
+/// These parameters are only display hints for clients. The log does not read them.
 const FOR_CLIENTS: [&str; 2] = [CLASSES_PARAMETER, KEEP_LIST_PARAMETER];
 /// The parameters that joined tensors may have. The last only matters where the response asks for decoding.
 const JOINABLE: [&str; 3] = [MISSING_PARAMETER, NULL_PARAMETER, STRINGS_PARAMETER];

@@ -7,7 +7,7 @@ use starling_proto::inference::InferParameter;
 
 use crate::traffic::LookupOutcome;
 
-/// The parameters also become headers. A longer list is cut, and ends with `...`.
+/// The parameters also become headers. A longer list is truncated, and ends with `...`.
 const LIST_BYTES_MAX: usize = 2_048;
 
 /// The parameters that name the used defaults. Empty if none was used.
@@ -17,13 +17,13 @@ pub type DefaultNames = Vec<(&'static str, InferParameter)>;
 #[derive(Debug, Default)]
 pub(crate) struct LookupRecord {
     pub(crate) outcome: LookupOutcome,
-    /// Of all versions.
+    /// The defaults used for the inputs of all versions.
     pub(crate) defaults: DefaultNames,
 }
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct UsedDefaults {
-    /// Each with the rows in which it got its default.
+    /// Each input with the rows in which it got its default.
     inputs: Vec<(String, Vec<usize>)>,
     /// Empty if the request has a single row.
     rows: BTreeSet<usize>,

@@ -14,9 +14,9 @@ use crate::request_schema::bindings::{BoundInput, BoundLookup};
 use crate::scheduling::admission::AdmissionPermit;
 use crate::scheduling::local::core;
 
-/// Most bytes that lookups add to one request.
+/// Maximum number of bytes that lookups add to one request.
 pub(super) const ADDED_BYTES_MAX: usize = 64 << 20;
-/// If the size of the values is unknown or large, the first round trip fetches this many rows and shows it.
+/// If the size of the values is unknown or large, the first round trip fetches this many rows to measure it.
 const FIRST_ROWS: usize = 256;
 /// Each further round trip fetches about this much.
 const PART_BYTES: usize = 4 << 20;
@@ -30,7 +30,7 @@ pub(super) struct Wanted<'a> {
     pub place: usize,
     pub data_type: DataType,
     pub shape: &'a [i64],
-    /// Set if the request overrides the input, and has gaps in it.
+    /// Set if the request overrides the input, and has missing values in it.
     pub sent: Option<super::overrides::SentRows>,
 }
 
@@ -49,7 +49,7 @@ pub(super) struct Task<'a> {
     pub are_json: Vec<bool>,
 }
 
-/// What the lookups of one request share.
+/// State that the lookups of one request share.
 pub(super) struct Fetching<'a> {
     pub deadline: Option<Instant>,
     pub is_of_stream: bool,

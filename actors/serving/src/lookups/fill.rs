@@ -34,7 +34,7 @@ use crate::traffic::LookupOutcome;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LackingShadow {
     pub(crate) version: VersionId,
-    /// A store failed, which says nothing about the shadow. Otherwise the copy counts as its error.
+    /// A store failed, which is not the shadow's fault. Otherwise the copy counts as its error.
     pub(crate) is_outage: bool,
 }
 
@@ -44,14 +44,14 @@ pub(crate) struct FilledRequest {
     /// Set if the chosen version is a rollout's candidate, and lacks an input although the stable version has all of
     /// its own. The request then counts as the candidate's error.
     pub(crate) candidate_error: Option<InferError>,
-    /// Set if the candidate lacks its input because a store fails. That is no error of its own, so the request goes to
-    /// the stable version, and counts like one that named it.
+    /// Set if the candidate lacks its input because a store fails. That is not the candidate's fault, so the request
+    /// goes to the stable version, and counts like one that named it.
     pub(crate) stand_in: Option<Routed>,
     pub(crate) lacking_shadows: Vec<LackingShadow>,
     /// False if the caller has sent every input itself.
     pub(crate) has_values: bool,
-    /// Whether each row has got what it would get alone. A gap in one row can change the type of its whole column, or
-    /// leave the column out.
+    /// Whether each row has got what it would get alone. A missing value in one row can change the type of its whole
+    /// column, or leave the column out.
     pub(super) is_by_row: bool,
     pub(super) defaults: UsedDefaults,
     pub(super) own_defaults: UsedDefaults,
@@ -143,8 +143,8 @@ impl FeatureStores {
         filled
     }
 
-    /// Asks no store for what `known` has, if the request is that row. Fails if the request has an input that it may
-    /// not send, or lacks a key.
+    /// Fetches the stored rows, but reuses those in `known` if the request is that row. Fails if the request has an
+    /// input that it may not send, or lacks a key.
     pub(crate) async fn fetch<'a>(
         &self,
         request: &ModelInferRequest,
@@ -268,7 +268,7 @@ impl<'a> Filling<'a> {
             match ids {
                 Ok(mut ids) => {
                     wanted.retain(|it| it.sent.as_ref().is_none_or(|sent| sent.rows.len() == ids.len()));
-                    // A store is not asked for an empty id.
+                    // Empty ids are not sent to the store.
                     for (row, id) in ids.iter_mut().enumerate() {
                         if wanted
                             .iter()
@@ -281,7 +281,7 @@ impl<'a> Filling<'a> {
                     tasks.push(Task { lookup, store: stores.get(&lookup.name), wanted, ids, are_json });
                 }
                 Err(error) => {
-                    // Without a key, the gaps of an overridable input stay.
+                    // Without a key, the missing values of an overridable input stay.
                     wanted.retain(|wanted| wanted.sent.is_none());
                     wanted.iter().try_for_each(|wanted| self.leave_out(wanted, false, || error.clone()))?
                 }
@@ -309,7 +309,7 @@ impl<'a> Filling<'a> {
                 wanted.sent.as_ref().map(|sent| (&sent.rows[number], sent.width))
             {
                 if !column.push_raw(raw, width) {
-                    // The version describes the wrong shape.
+                    // The version reports the invalid shape later.
                     return Ok(());
                 }
             } else if let Err(gap) = push(&mut column, row, wanted.place, *max_age) {
@@ -405,7 +405,7 @@ impl<'a> Filling<'a> {
     }
 }
 
-/// The names of the request's inputs. A matrix and its columns stand for each other.
+/// The names of the request's inputs. A matrix and its columns are equivalent.
 fn sent_inputs<'a>(request: &'a ModelInferRequest, matrices: &'a [NamedMatrix]) -> HashSet<&'a str> {
     let mut sent: HashSet<&str> = request.inputs.iter().map(|input| input.name.as_str()).collect();
     let mut implied = Vec::new();

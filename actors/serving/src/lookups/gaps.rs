@@ -1,4 +1,4 @@
-//! Decides whether a stored value is usable, and says why not.
+//! Decides whether a stored value is usable, and reports the reason if it is not.
 
 use std::time::{Duration, SystemTime};
 

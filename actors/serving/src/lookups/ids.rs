@@ -12,7 +12,7 @@ use starling_tensors::missing::{MISSING_PARAMETER, MISSING_TEXT};
 use super::EntityId;
 use super::fetch::ADDED_BYTES_MAX;
 
-/// Most rows of one request. It bounds the work that one request causes in a store.
+/// Maximum number of rows of one request. It bounds the work that one request causes in a store.
 const ROWS_MAX: usize = 10_000;
 /// Below this magnitude, every integer has an exact FP32.
 const EXACT_FP32_BELOW: f64 = 16_777_216.0;
@@ -90,7 +90,7 @@ fn values(request: &ModelInferRequest, field: &str, form: Form) -> Result<Vec<St
     let elements = Elements::new(data_type, raw);
     let write = |element: &[u8]| match form {
         Form::Id => text(data_type, element),
-        // A large whole number may be an id that has lost digits.
+        // A large integer may be an id that has lost digits.
         Form::Number => {
             text(data_type, element).or_else(|| json(data_type, element).filter(|json| json.contains('.')))
         }
@@ -102,7 +102,7 @@ fn values(request: &ModelInferRequest, field: &str, form: Form) -> Result<Vec<St
     elements.iter().enumerate().map(value).collect()
 }
 
-/// A whole number is written without a fraction, whatever its type, and a missing value as `null`.
+/// An integer value is written without a fraction, whatever its type, and a missing value as `null`.
 fn json(data_type: DataType, element: &[u8]) -> Option<String> {
     match data_type {
         DataType::Bytes if element == MISSING_TEXT => Some("null".to_owned()),
@@ -118,7 +118,7 @@ fn json(data_type: DataType, element: &[u8]) -> Option<String> {
     }
 }
 
-/// NaN stands for a missing id, and becomes an empty one.
+/// NaN represents a missing id, and becomes an empty one.
 fn text(data_type: DataType, element: &[u8]) -> Option<String> {
     let exact_below = match data_type {
         DataType::Bytes => return str::from_utf8(element).ok().map(str::to_owned),

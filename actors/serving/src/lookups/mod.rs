@@ -55,7 +55,8 @@ pub struct StoreQuery<'a> {
     /// For each part of an id, whether it is written as JSON. Any other part is a string.
     pub are_json: &'a [bool],
     pub fields: &'a [String],
-    /// A stream asks. Nobody waits for it, and its many requests wait for each other, so it gets the longest deadline.
+    /// The query is for a stream. It gets the longest deadline, because no caller waits and a stream's many requests
+    /// queue behind each other.
     pub is_of_stream: bool,
     /// The caller's deadline. The store has its own as well.
     pub deadline: Option<Instant>,
@@ -78,8 +79,8 @@ pub trait FeatureStore: Send + Sync {
 
     fn count(&self, counts: ValueCounts);
 
-    /// Counts rows in which the store had no usable value for the field, so that a default took its place.
-    /// `has_value` says whether another row of the request had one.
+    /// Counts rows in which the store had no usable value for the field, so that a default was used.
+    /// `has_value` is true if another row of the request had one.
     fn count_defaults(&self, field: &str, rows: u64, has_value: bool);
 
     /// Returns the number of rows that were cached.

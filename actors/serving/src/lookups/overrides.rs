@@ -10,7 +10,7 @@ use starling_tensors::{bytes_elements, cast};
 
 /// The values that a request has for an input.
 pub(super) struct SentRows {
-    /// The raw contents of each row, in the input's type; `None` for a gap.
+    /// The raw contents of each row, in the input's type; `None` for a missing value.
     pub rows: Vec<Option<Bytes>>,
     /// Number of elements in a row.
     pub width: usize,
@@ -45,7 +45,7 @@ pub(super) fn with_gaps(request: &ModelInferRequest, name: &str, declared: DataT
         (!elements.all(|at| missing.binary_search(&at).is_ok())).then_some(own)
     };
     let rows: Vec<_> = (0..rows).map(row).collect();
-    // A row with some gaps among other values cannot be written back, except among floats.
+    // A row with some missing values among other values cannot be written back, except among floats.
     let is_whole =
         declared.is_float() || rows.iter().filter(|row| row.is_none()).count() * width == missing.len();
     (is_whole && rows.contains(&None)).then_some(SentRows { rows, width })

@@ -12,9 +12,9 @@ use crate::routing::router::Routed;
 use crate::scheduling::admission::AdmissionPermit;
 use crate::traffic::LookupOutcome;
 
-/// Rows of one version that have all their inputs, in the same form.
+/// Rows of one version that have all their inputs, with the same schema.
 pub(crate) struct AlikeRows {
-    /// Among the rows of that version.
+    /// Indexes among the rows of that version.
     pub(crate) places: Vec<usize>,
     pub(crate) request: RequestRows,
     /// For each row. Empty without lookups.
@@ -22,7 +22,7 @@ pub(crate) struct AlikeRows {
 }
 
 struct RowDefaults {
-    /// Of the inputs that the version takes.
+    /// The defaults used for the inputs that the version takes.
     own: UsedDefaults,
     of_all: UsedDefaults,
 }
@@ -78,7 +78,7 @@ impl FeatureStores {
                 ..all
             }];
         }
-        // Each row is filled by itself, and those that end up alike are joined again.
+        // Each row is filled by itself, and those that end up with the same schema are joined again.
         let Some(unfilled) = RequestRows::new(request, rows) else { return Vec::new() };
         let mut requests = Vec::from_iter((0..rows).map(|row| unfilled.take(&[row])));
         let mut by_row = Vec::with_capacity(rows);

@@ -1,5 +1,5 @@
-//! Holds back what the stores count about unusable values and defaults. The rows of a stream may be filled together
-//! and then one by one, and only the attempt that is used may count.
+//! Defers the stores' counts of unusable values and defaults. The rows of a stream may be filled together and then
+//! one by one, and only the attempt that is used may count.
 
 use super::fetch::Task;
 use super::{FeatureStore, ValueCounts};
@@ -19,7 +19,7 @@ impl<'a> Tally<'a> {
         }
     }
 
-    /// `place` is the index of a field of the lookup. `has_value` says whether another row had a value for it.
+    /// `place` is the index of a field of the lookup. `has_value` is true if another row had a value for it.
     pub(super) fn add_defaults(&mut self, task: &'a Task<'_>, place: usize, rows: u64, has_value: bool) {
         self.add(task, Count::Defaults { field: &task.lookup.fields[place], rows, has_value });
     }

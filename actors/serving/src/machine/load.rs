@@ -28,7 +28,7 @@ const VERSIONS_MAX: usize = 100;
 /// Versions with a smaller busy share are left out, so that a stray request does not lengthen a minute of reports.
 const BUSY_MIN: f64 = 0.000_1;
 
-/// What the node did between two readings. All shares are averages over `length`.
+/// The node's load between two readings. All shares are averages over `length`.
 #[derive(Debug, Default)]
 struct Interval {
     length: Duration,
@@ -127,7 +127,7 @@ impl Meter {
                 running: run_time.div_duration_f64(length),
                 waiting: queue_time.div_duration_f64(length),
                 cores,
-                // Batch work gives way to requests.
+                // Batch work yields to requests.
                 idle_cores: (1.0 - cpu) * cores,
             };
             // A run counts when it ends, so a long one makes a single interval more than full.

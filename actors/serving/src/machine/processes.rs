@@ -26,7 +26,7 @@ pub(super) struct CpuTime {
 #[derive(Debug, Default)]
 pub(super) struct ProcessTree {
     last: Option<Reading>,
-    /// Processes that are no descendants. Their files are read only once.
+    /// Processes that are not descendants. Their files are read only once.
     unrelated: HashSet<u32>,
 }
 

@@ -1,5 +1,5 @@
-//! Leaves out of a report what the leader already has, so that an idle node's reports do not grow with the
-//! number of models that were ever asked. Pure.
+//! Delta-encodes reports against the counts that the leader already has, so that an idle node's reports do
+//! not grow with the number of models that ever had requests. Pure.
 //!
 //! A node sends changes only after the leader has confirmed the report before. After a lost report or answer,
 //! after an election, and to a leader of an older release, it sends everything.
@@ -51,8 +51,7 @@ fn keep_changes(window: &mut Window, known: &Window) {
     window.only_changes = true;
 }
 
-/// Adds to the windows of a report what has not changed since those `before`. Returns false if one is missing
-/// there.
+/// Fills in the unchanged parts of a report's windows from `before`. Returns false if one is missing there.
 pub(super) fn complete(windows: &mut [Window], before: &[Window]) -> bool {
     for window in windows.iter_mut().filter(|window| window.only_changes) {
         let Some(known) = before.iter().find(|known| known.over_ms == window.over_ms) else { return false };

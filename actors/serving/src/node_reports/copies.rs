@@ -1,5 +1,5 @@
-//! Keeps the cluster's counts on all voters, in memory and on disk, and lets a new leader take over the newest copy.
-//! [`Holder`] has the rules.
+//! Replicates the cluster's traffic counts to all voters, in memory and on disk, and lets a new leader take over the
+//! newest copy. [`Holder`] has the rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -24,14 +24,14 @@ use crate::traffic::holder::{Holder, NewerTerm, Position, SnapshotAssembler};
 const COUNTS_FILE: &str = "counts";
 /// Longest time that a new leader waits for the positions of live nodes.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
-/// Longest wait for one part of a whole copy.
+/// Longest wait for one part of a snapshot.
 const PART_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest wait for a voter, which may fetch the whole before it answers.
+/// Longest wait for a voter, which may fetch a snapshot before it answers.
 const COPY_TIMEOUT: Duration = Duration::from_mins(2);
 const COPY_AGAIN: Duration = Duration::from_millis(250);
 /// An idle leader checks the copies this often, and a file that could not be written is tried again.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
-/// Stands for the copy of an older release, which keeps none and is not waited for.
+/// Placeholder position for a node of an older release, which keeps no copy and is not waited for.
 const NOT_AWAITED: Position = Position { term: u64::MAX, number: 0 };
 
 pub(crate) struct CountCopies {
@@ -40,7 +40,7 @@ pub(crate) struct CountCopies {
     unsaved: Mutex<Option<(Instant, String)>>,
     /// Positions that the voters have confirmed to this node.
     confirmed: watch::Sender<BTreeMap<NodeId, Position>>,
-    /// Held while a message of the leader is handled, so that one whole is fetched at a time.
+    /// Held while a message of the leader is handled, so that one snapshot is fetched at a time.
     receiving: tokio::sync::Mutex<()>,
 }
 
@@ -135,7 +135,7 @@ impl NodeReports {
         Ok(self.traffic.change(|holder, (state, _)| holder.take_over(term, state, Instant::now()))?)
     }
 
-    /// Keeps one voter's copy up to date, or this node's file, until a later leader is heard of.
+    /// Keeps one voter's copy up to date, or this node's file, until a newer term is seen.
     async fn copy_to(self: &Arc<Self>, node: NodeId, term: u64) {
         let mut newest = self.traffic.position.subscribe();
         let mut known = None;
@@ -254,7 +254,7 @@ impl NodeReports {
     }
 }
 
-/// Asks for the position of a copy.
+/// Builds a query for the position of a copy.
 fn question(term: u64) -> CopyCountsRequest {
     CopyCountsRequest { term, ..CopyCountsRequest::default() }
 }

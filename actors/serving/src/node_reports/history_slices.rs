@@ -1,4 +1,4 @@
-//! Keeps this node's part of plots on disk, and asks other nodes for theirs.
+//! Saves this node's traffic history to disk, and fetches that of other nodes for plots.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,11 +9,11 @@ use starling_proto::peer::{Piece, PiecesRequest};
 
 use super::{NodeReports, REPORT_BYTES_MAX};
 
-/// A process that is killed loses the plots of this time at most.
+/// A killed process loses at most this much history.
 const SAVE_EVERY: Duration = Duration::from_mins(1);
 
 impl NodeReports {
-    /// Writes the pieces of this node to disk now and then, for ever.
+    /// Periodically writes this node's time buckets to disk. Never returns.
     pub(crate) async fn persist_history(self: Arc<Self>) {
         loop {
             tokio::time::sleep(SAVE_EVERY).await;
@@ -28,8 +28,8 @@ impl NodeReports {
         }
     }
 
-    /// Asks these nodes for pieces of time. Returns those of each node that answers within `timeout`, and the
-    /// other nodes.
+    /// Fetches time buckets from these nodes. Returns those of each node that answers within `timeout`, and
+    /// the other nodes.
     pub async fn fetch_history(
         &self,
         nodes: Vec<NodeId>,
@@ -66,7 +66,7 @@ impl NodeReports {
         let mut client = PeerInferenceClient::new(channel).max_decoding_message_size(REPORT_BYTES_MAX);
         let answer = client.pieces(request.clone()).await.map_err(|status| status.to_string())?;
         let pieces = answer.into_inner().pieces;
-        // An earlier release knows nothing of rates, and answers with the machine.
+        // An earlier release does not support rates, and returns machine metrics instead.
         if request.rates && pieces.iter().any(|piece| piece.machine.is_some()) {
             Err("its release does not report rates".to_owned())
         } else {

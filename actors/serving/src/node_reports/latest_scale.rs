@@ -1,5 +1,5 @@
-//! Keeps the leader's latest `nodesWanted`. Followers get it in the answers to their reports, so every node can tell it
-//! to an autoscaler, and a new leader continues from it.
+//! Keeps the leader's latest `nodesWanted`. Followers get it in the responses to their reports, so every node can
+//! report it to an autoscaler, and a new leader continues from it.
 
 use std::time::{Duration, Instant};
 

@@ -1,6 +1,6 @@
 //! Tracks which webhook notifications were sent: all up to a log entry, except a few that are still being
-//! retried. The leader knows this, the other nodes learn it from the answers to their reports, and every node
-//! stores it in files.
+//! retried. The leader knows this, the other nodes learn it from the responses to their reports, and every
+//! node stores it in files.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -34,7 +34,7 @@ pub struct NotifiedMark {
 }
 
 impl NotifiedMark {
-    /// Reads the progress from this file and the one beside it. If they cannot be read, starts from the first
+    /// Reads the progress from this file and its sibling file. If they cannot be read, starts from the first
     /// entry: sending a notification twice is better than never.
     pub fn open(file: &Path) -> Self {
         let read = |file: &Path| std::fs::read_to_string(file).unwrap_or_default();
@@ -64,7 +64,7 @@ impl NotifiedMark {
         });
     }
 
-    /// The part of the answer to a report that tells the progress.
+    /// The part of a report's response that carries the progress.
     pub(crate) fn answer(&self) -> NodeReportResponse {
         let NotifyProgress { through: webhooks_told_through, unsent } = self.get();
         let unsent =
@@ -72,7 +72,7 @@ impl NotifiedMark {
         NodeReportResponse { webhooks_told_through, webhooks_owed: unsent.collect(), ..Default::default() }
     }
 
-    /// Takes over the progress from the answer to a report.
+    /// Takes over the progress from the response to a report.
     pub(crate) fn learn(&self, answer: &NodeReportResponse) {
         let unsent = answer
             .webhooks_owed

@@ -18,7 +18,7 @@ use crate::traffic::windows::{MARK_EVERY, has_windows};
 const OWN_REPORT_MAX_AGE: Duration = Duration::from_millis(100);
 /// A healthy node counts as unreported after this many report intervals, and no earlier than after this time.
 const UNREPORTED_AFTER: (u32, Duration) = (5, Duration::from_secs(5));
-/// Time for which reports serve everybody who only looks at them.
+/// How long reports are cached for read-only queries.
 const LOOK_LASTS: Duration = Duration::from_secs(1);
 
 impl NodeReports {
@@ -105,8 +105,8 @@ impl NodeReports {
         self.fetch_with_windows(&[], timeout).await
     }
 
-    /// Like [`Self::fetch_from_leader`], but the reports may be a second old: one question serves all who look at
-    /// this node.
+    /// Like [`Self::fetch_from_leader`], but the reports may be a second old: all readers on this node share one
+    /// query.
     pub async fn cached(&self, timeout: Duration) -> Result<Arc<Vec<NodeReport>>, InferError> {
         let late =
             |_| InferError::Unavailable(format!("other queries have waited for the leader for {timeout:?}"));
@@ -131,7 +131,7 @@ impl NodeReports {
         self.fetch(windows, NodeReportsRequest::default(), timeout).await
     }
 
-    /// Like [`Self::fetch_from_leader`], but the reports may lack the counts, and what is about other models.
+    /// Like [`Self::fetch_from_leader`], but the reports may omit the counts, and data about other models.
     pub async fn fetch_for_model(
         &self,
         model_id: u64,

@@ -25,7 +25,7 @@ use crate::routing::routing_table::RoutedVersion;
 use crate::spans::SpanWork;
 use crate::versions::node_response::NodeResponse;
 
-/// Most peers that are asked for one request, including the first.
+/// Maximum number of peers that are tried for one request, including the first.
 const ATTEMPTS_MAX: usize = 2;
 /// Largest forwarded message, equal to the limit of the protocol's gRPC clients.
 pub const FORWARD_BYTES_MAX: usize = i32::MAX as usize;
@@ -142,7 +142,7 @@ impl Forwarder {
         )
     }
 
-    /// Sends a copy for a shadow, whose answer no caller waits for, to one peer and only once. It is not
+    /// Sends a copy for a shadow, whose response no caller waits for, to one peer and only once. It is not
     /// counted as a request. `candidates` must not be empty.
     pub(crate) async fn send_copy(
         &self,

@@ -1,4 +1,4 @@
-//! Transfers errors between peers, so that a caller gets the answering node's error word for word.
+//! Transfers errors between peers, so that a caller gets the answering node's error unchanged.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 
 use crate::fault::peer_code;
 
-/// Metadata key that marks an answer of the peer's inference, as opposed to an error of the transport.
+/// Metadata key that marks a response of the peer's inference, as opposed to an error of the transport.
 const ANSWERED_KEY: &str = "x-starling-answered";
 const DECLINED_KEY: &str = "x-starling-declined";
 const OUTAGE_KEY: &str = "x-starling-outage";

@@ -1,5 +1,5 @@
 //! Chooses a less busy peer for a request that this node has no capacity for. A peer that had none either is
-//! not asked again for a short time, so that refusals cost little while all nodes are full.
+//! not tried again for a short time, so that refusals cost little while all nodes are full.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -10,11 +10,11 @@ use starling_domain::NodeId;
 use crate::placement::readiness_view::{Replica, less_loaded_of_two};
 use crate::routing::routing_table::VersionId;
 
-/// Limits for the time that a full peer is not asked. Within them, the peer's own advice applies.
+/// Limits for the time that a full peer is not tried. Within them, the peer's own advice applies.
 const REST_MIN: Duration = Duration::from_millis(1);
 const REST_MAX: Duration = Duration::from_millis(100);
 
-/// The peers that recently had no capacity for a version, each with the time until which it is not asked.
+/// The peers that recently had no capacity for a version, each with the time until which it is not tried.
 #[derive(Debug, Default)]
 pub(crate) struct Overflow {
     full: Mutex<HashMap<(NodeId, VersionId), Instant>>,

@@ -46,7 +46,7 @@ use crate::versions::local_versions::LocalVersions;
 
 /// Time limit for a copy for a shadow if the sender sets no deadline.
 const COPY_TIME_MAX: Duration = Duration::from_secs(5);
-/// Most announcements that a slow listener may leave unread. After that, sending waits for it.
+/// Maximum number of announcements that a slow listener may leave unread. After that, sending waits for it.
 const ANNOUNCEMENTS_QUEUED_MAX: usize = 4;
 
 /// The peer service `PeerInference`. It is passed to `ClusterNode::start` before the `Inference` exists, and
@@ -84,8 +84,8 @@ impl PeerInferenceService {
         self.backend.set(Arc::new(backend)).is_ok()
     }
 
-    /// Serves a connection for forwarded requests on the calling data-plane core. Returns when the peer hangs
-    /// up or, once `end` is cancelled, when all its requests are answered.
+    /// Serves a connection for forwarded requests on the calling data-plane core. Returns when the peer
+    /// disconnects or, once `end` is cancelled, when all its requests are answered.
     pub async fn serve_forwarding(self, stream: PeerStream, end: CancellationToken) {
         let Ok(backend) = self.backend() else {
             return tracing::debug!("a connection of forwarded requests is closed before it was served");
@@ -152,7 +152,7 @@ impl Backend {
         let trace = Trace::OfPeer(&forwarded.traceparent);
         let run =
             RunContext { request_id: &forwarded.request_id, trace, ..RunContext::new(&facts, deadline) };
-        // The error keeps its quotation apart, because the sender decides who may read that.
+        // The error keeps its quoted request data separate, because the sender decides who may read that.
         let (mut answer, account) = version.infer_timed(request, &run).await?;
         drop(account);
         if let Some(span) = span {

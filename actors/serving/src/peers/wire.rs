@@ -1,5 +1,5 @@
-//! Nodes of earlier releases have the facts and the notes of a run as parameters of the request and the response. Two
-//! nodes agree on the form with each request: only an older one sends no facts.
+//! Compatibility with earlier releases, which send a run's metadata (`RunFacts` and `RunNotes`) as request and
+//! response parameters. The format is detected per request: only an older node sends no `RunFacts`.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use starling_proto::peer::{ForwardResponse, RunFacts, RunNotes};
 use super::forward_status::{from_refusal, to_refusal};
 use crate::versions::node_response::NodeResponse;
 
-/// The request with its facts as an older node reads them; `None` if it needs no change.
+/// Converts a request and its `RunFacts` to the older format; `None` if it needs no change.
 pub(super) fn for_older_nodes(
     request: &ModelInferRequest,
     facts: &RunFacts,
@@ -23,7 +23,7 @@ pub(super) fn for_older_nodes(
     Some(request)
 }
 
-/// Also removes their older form from the request.
+/// Reads the `RunFacts`, and removes their older encoding from the request.
 pub(super) fn read_facts(sent: Option<RunFacts>, request: &mut ModelInferRequest) -> RunFacts {
     let is_shared = !request.parameters.is_empty() && request.parameters.remove(SHARED_RUN).is_some();
     sent.unwrap_or(RunFacts { is_shared, body: None })
@@ -45,7 +45,7 @@ pub(super) fn write_answer(response: ModelInferResponse, notes: Option<RunNotes>
     }
 }
 
-/// An error with a reply travels as an answer.
+/// An error that carries a remote service's reply is sent as a response.
 pub(super) fn write_relayed(error: InferError) -> Result<ForwardResponse, InferError> {
     let InferError::Relayed(..) = error else { return Err(error) };
     Ok(ForwardResponse { refusal: Some(Box::new(to_refusal(&error))), ..ForwardResponse::default() })

@@ -16,7 +16,7 @@ use crate::routing::routing_table::VersionId;
 pub struct Absence {
     pub node_id: NodeId,
     /// Reason why the version is missing. Empty if the node has not given one, because the version is still
-    /// on its way there.
+    /// being loaded there.
     pub reason: String,
 }
 

@@ -11,7 +11,7 @@ pub use super::packing::Shortage;
 use super::packing::{Packing, nodes_enough, pack};
 use crate::routing::routing_table::VersionId;
 
-/// What the capacities of the members change about [`placed_on`].
+/// Adjustments to [`placed_on`] that follow from the members' capacities.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Assignments {
     gpu_nodes: BTreeSet<NodeId>,
@@ -19,7 +19,7 @@ pub struct Assignments {
 }
 
 impl Assignments {
-    /// Goes through all versions, so make it once for many questions.
+    /// Iterates over all versions, so reuse the result for many queries.
     pub fn new(state: &State, candidates: &[NodeId]) -> Self {
         let with_gpus = publishing(state).into_iter().filter(|member| member.labels.contains_key(GPUS_LABEL));
         let gpu_nodes = with_gpus.map(|member| member.node_id).collect();
@@ -39,7 +39,7 @@ impl Assignments {
     }
 }
 
-/// A number of nodes on which all replicas are sure to fit; 0 if memory asks for none.
+/// A number of nodes on which all replicas are sure to fit; 0 if memory sets no minimum.
 pub fn nodes_for_memory(state: &State, candidates: &[NodeId]) -> u32 {
     nodes_enough(state, &budgets(state, candidates))
 }

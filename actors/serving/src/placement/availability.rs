@@ -1,5 +1,5 @@
-//! Judges whether a version can take traffic, by the state and by what the live nodes hold now. Commands, the rollout
-//! controller and `starling status` all ask here. Pure.
+//! Determines whether a version can take traffic, by the state and by what the live nodes hold now. Commands, the
+//! rollout controller and `starling status` all use this module. Pure.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,18 +15,18 @@ use super::readiness_view::ReadinessView;
 use crate::routing::idle_time::has_traffic;
 use crate::routing::routing_table::VersionId;
 
-/// Most different reasons that a verdict lists.
+/// Maximum number of different reasons that a verdict lists.
 const REASONS_MAX: usize = 3;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Availability {
-    /// A live node holds it.
+    /// A live node has the version loaded.
     Loaded,
-    /// One of its nodes has not failed to load it.
+    /// At least one of the version's nodes has not failed to load it.
     Loadable,
     /// Only memory is short, and the versions that lose all traffic free enough.
     InPlace,
-    /// With the reasons of the nodes.
+    /// The version cannot serve. Holds the nodes' reasons.
     Lost(String),
 }
 
@@ -81,14 +81,14 @@ pub fn coming_weight(route: &Route, ordinal: Ordinal) -> u32 {
     }
 }
 
-/// The cluster at one moment. Make it once for many questions.
+/// A snapshot of the cluster. Reuse it for many queries.
 pub struct PlacementView<'a> {
     pub state: &'a State,
     live: &'a BTreeSet<NodeId>,
     view: &'a ReadinessView,
     reports: &'a [NodeReport],
     placement: OnceCell<(Vec<NodeId>, Assignments)>,
-    /// For each node with a strict budget: that, and the versions that it never unloads for memory.
+    /// For each node with a strict budget: the budget, and the versions that it never unloads for memory.
     rooms: OnceCell<BTreeMap<NodeId, Room>>,
 }
 
@@ -102,13 +102,13 @@ impl<'a> PlacementView<'a> {
         Self { state, live, view, reports: &[], placement: OnceCell::new(), rooms: OnceCell::new() }
     }
 
-    /// Lets the health checks of remote services count.
+    /// Also takes the health checks of remote services into account.
     #[must_use]
     pub fn with_reports(self, reports: &'a [NodeReport]) -> Self {
         Self { reports, ..self }
     }
 
-    /// Whether every live node has said what it holds.
+    /// Whether every live node has reported its loaded versions.
     pub fn is_complete(&self) -> bool {
         self.live.iter().all(|node| self.view.node(*node).is_some())
     }
@@ -160,7 +160,7 @@ impl<'a> PlacementView<'a> {
         }
         match (fits_in_place, reasons.is_empty()) {
             (true, _) => Availability::InPlace,
-            // No node is known to be healthy, which says nothing about the version.
+            // No node is known to be healthy, which is not the version's fault.
             (false, true) => Availability::Loadable,
             (false, false) => Availability::Lost(in_words(&reasons)),
         }
@@ -183,7 +183,8 @@ impl<'a> PlacementView<'a> {
         Some(format!("its service '{service}' fails on all nodes: {}", problems.first()?))
     }
 
-    /// Ends a reason about memory with the cause for which a live version cannot make room, if there is one.
+    /// A suffix for an out-of-memory reason that explains why a live version cannot be evicted, if that
+    /// applies.
     fn kept_loaded(&self, model: &Model) -> &'static str {
         let Some(route) = self.state.routes.get(model.name.as_str()) else { return "" };
         if route.fence.is_some() {

@@ -9,7 +9,7 @@ use starling_domain::Version;
 pub(super) struct Footprint {
     /// The bytes of the loaded version.
     pub stays: u64,
-    /// The further bytes during its load, which are its files.
+    /// The extra bytes needed during loading: the size of its files.
     pub extra: u64,
 }
 
@@ -72,7 +72,7 @@ impl Residents {
 
     /// Whether they and a further version fit into `budget` in some order of loads.
     pub(super) fn fit_with(&self, next: Footprint, budget: u64) -> bool {
-        // The peak lies between these two bounds, which spare most callers the sorting.
+        // The peak is between these two bounds, which spare most callers the sorting.
         let lowest = self.bytes.saturating_add(next.stays);
         let highest = lowest.saturating_add(self.extra_max.max(next.extra));
         highest <= budget || lowest <= budget && peak_bytes(self.all.iter().copied().chain([next])) <= budget

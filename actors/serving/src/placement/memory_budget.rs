@@ -1,4 +1,5 @@
-//! Decides whether a load fits into this node's memory for models, and which versions make room for it. Pure.
+//! Decides whether a load fits into this node's memory for models, and which versions are evicted for it.
+//! Pure.
 
 use std::collections::HashMap;
 
@@ -9,8 +10,8 @@ use super::footprint::{Footprint, Residents};
 use super::rank::MemoryPriority;
 use crate::routing::routing_table::VersionId;
 
-/// Feature level from which nodes tell each other which versions their requests wait for. Without that, a version
-/// that has made room would not be loaded again for the request of a peer.
+/// Feature level from which nodes report which versions their requests wait for. Without that, an evicted version
+/// would not be loaded again for the request of a peer.
 pub(super) const BUDGET_SINCE: FeatureLevel = FeatureLevel::new(16);
 /// The default budget leaves this much of the node's memory to everything else, or a fifth if that is more.
 const RESERVE_MIN: u64 = 256 << 20;
@@ -18,8 +19,8 @@ const RESERVE_MIN: u64 = 256 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemoryBudget {
     pub(super) bytes: u64,
-    /// Whether a version fails if no room can be made for it. The default budget only warns, because sizes are
-    /// estimates.
+    /// Whether a version fails if not enough memory can be freed for it. The default budget only warns,
+    /// because sizes are estimates.
     pub(super) is_strict: bool,
 }
 
@@ -59,8 +60,8 @@ impl MemoryUse {
 }
 
 /// Decides whether a version may have memory at all. `residents` are loaded or being loaded, and are never unloaded.
-/// `waiting` are queued to join them, and those with an earlier turn go first. So the result does not depend on the
-/// order of the loads. The error has the bytes that leave no room.
+/// `waiting` are queued to join them, and those with a higher priority go first. So the result does not depend on
+/// the order of the loads. The error has the bytes that the other versions take.
 pub(super) fn claim(
     budget: u64,
     mut residents: Residents,
@@ -77,15 +78,15 @@ pub(super) fn claim(
     if residents.fit_with(footprint, budget) { Ok(()) } else { Err(residents.bytes()) }
 }
 
-/// When a version gives its memory back. Of those that may be unloaded, the least goes first.
+/// Eviction order. Among the versions that may be unloaded, the lowest value goes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Hold {
-    /// It has no traffic. A newer version is more likely to be needed for a rollback.
+    /// The version has no traffic. A newer version is more likely to be needed for a rollback.
     Spare(Ordinal),
-    /// It has an idle time, and was last used at this time.
+    /// The version has an idle time, and was last used at this time.
     Idle(Instant),
     Unloading,
-    /// It is being loaded, or a push or a request waits for it.
+    /// The version is being loaded, or a push or a request waits for it.
     Busy,
     Fixed,
 }
@@ -94,11 +95,11 @@ pub(super) enum Hold {
 pub(super) enum Room {
     /// Unload these versions, which may be none, and ask again after the next change.
     After(Vec<VersionId>),
-    /// Everything that can go has gone, and no other load runs.
+    /// Nothing more can be evicted, and no other load is running.
     Exhausted,
 }
 
-/// Makes room for `needed` bytes that do not fit beside the `held` versions.
+/// Chooses which `held` versions to evict so that `needed` bytes fit.
 pub(super) fn make_room(budget: u64, needed: u64, held: &[(VersionId, u64, Hold)]) -> Room {
     if held.iter().all(|(_, _, hold)| *hold == Hold::Fixed) {
         return Room::Exhausted;

@@ -1,4 +1,5 @@
-//! Tells the leader if this node stays beyond its memory budget, or unloads versions that it soon needs again.
+//! Notifies the leader if this node stays beyond its memory budget, or unloads versions that it soon needs
+//! again.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -7,9 +8,9 @@ use parking_lot::Mutex;
 use starling_proto::peer::node_report::Machine;
 use tokio::time::Instant;
 
-/// Unloads need less time than this to make room.
+/// Evictions free their memory within this time.
 const BEYOND_FOR_MIN: Duration = Duration::from_secs(10);
-/// A load counts as a reload if the version has given way within this time.
+/// A load counts as a reload if the version has been evicted within this time.
 const RELOAD_WITHIN: Duration = Duration::from_secs(30);
 const RELOADS_WINDOW: Duration = Duration::from_mins(1);
 
@@ -29,7 +30,7 @@ impl MemoryPressure {
         *beyond = (used > budget).then(|| (beyond.map_or(now, |(since, _)| since), used - budget));
     }
 
-    /// Notes the load of a version that was unloaded to make room.
+    /// Records the reload of an evicted version.
     pub(super) fn note_load(&self, displaced_at: Instant, now: Instant) {
         if now.duration_since(displaced_at) <= RELOAD_WITHIN {
             let mut pressure = self.0.lock();

@@ -7,7 +7,7 @@ use starling_domain::{ModelName, State};
 
 use super::readiness_view::ReadinessView;
 
-/// What its owner has seen so far. The default has seen nothing, so all models are new to it.
+/// The last state that the owner has seen. The default is empty, so all models count as changed.
 #[derive(Debug, Default)]
 pub(super) struct ModelChanges {
     state: State,

@@ -13,11 +13,12 @@ use super::model_changes::ModelChanges;
 use super::readiness_view::{NodeReadiness, ReadinessView};
 use crate::routing::routing_table::{RoutedModel, RoutedVersion, RoutingTable, VersionId};
 
-/// Longest time that a starting node waits to hear from its peers. After this, silent peers count as absent.
+/// Longest time that a starting node waits for its peers' reports. After this, unresponsive peers count as
+/// absent.
 const PEERS_ARE_HEARD_WITHIN: Duration = Duration::from_secs(10);
 /// If some versions can already answer, the node waits no longer than this for versions that no node has yet.
 const OTHERS_WAIT_FOR: Duration = Duration::from_secs(30);
-/// Most characters of a load failure that are shown.
+/// Maximum number of characters of a load failure that are shown.
 const REASON_CHARS_MAX: usize = 300;
 
 pub(crate) struct ReadinessInput<'a> {
@@ -28,14 +29,14 @@ pub(crate) struct ReadinessInput<'a> {
     pub(crate) members: &'a BTreeSet<NodeId>,
     /// Without a quorum, other nodes may have versions that this node does not see.
     pub(crate) has_quorum: bool,
-    /// Time of the judgement. The node has caught up with the log by then, and knows which versions there
+    /// Time of the evaluation. The node has caught up with the log by then, and knows which versions there
     /// are.
     pub(crate) now: Instant,
     /// Longest time that loading a version may take.
     pub(crate) load_timeout: Duration,
 }
 
-/// Data that a node keeps from one judgement to the next.
+/// Data that a node keeps from one evaluation to the next.
 #[derive(Debug, Default)]
 pub(crate) struct NodeReady {
     /// Time when the node first knew which versions there are.
@@ -56,7 +57,7 @@ pub(crate) struct NodeReady {
 }
 
 impl NodeReady {
-    /// Whether the node is ready now. Looks only at the models that have changed.
+    /// Whether the node is ready now. Checks only the models that have changed.
     pub(crate) fn judge(&mut self, outlook: &ReadinessInput<'_>) -> bool {
         let known_for = outlook.now.duration_since(*self.known_since.get_or_insert(outlook.now));
         let was_ready = self.was_ready;
@@ -89,7 +90,7 @@ impl NodeReady {
         self.loading_here.is_none()
     }
 
-    /// Names a version whose loading kept the node from being ready at the last judgement.
+    /// Names a version whose loading kept the node from being ready at the last evaluation.
     pub(crate) fn awaited_load(&self) -> Option<String> {
         let RoutedVersion { key, version, .. } = &**self.loading_here.as_ref()?;
         Some(format!("this node is still loading version '{}' of model '{}'", version.label, key.model))
@@ -149,7 +150,7 @@ fn missing<'a>(
     models.flat_map(|model| model.versions_in_route()).filter(|version| !view.can_serve(version))
 }
 
-/// A version that a route names, but no node has loaded, described for people.
+/// A version that a route names, but no node has loaded, described for users.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MissingVersion {
     model: String,
@@ -177,7 +178,7 @@ pub(crate) fn missing_versions<'a>(
         .collect()
 }
 
-/// Describes why no node answers for a version that should be loaded.
+/// Describes why no node serves a version that should be loaded.
 pub(crate) fn why_missing(version: &RoutedVersion, view: &ReadinessView) -> String {
     let on_node = |(node, failure): (NodeId, &super::readiness_view::LoadFailure)| {
         let reason = failure.reason.split_whitespace().collect::<Vec<_>>().join(" ");

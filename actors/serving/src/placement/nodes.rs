@@ -23,7 +23,7 @@ pub struct PlacementNodes {
     pub is_stopping: bool,
     /// Candidates whose link with this node is down in either direction.
     pub silent: BTreeSet<NodeId>,
-    /// Candidates that have been silent for [`UNREACHABLE_AFTER`].
+    /// Candidates that have been unresponsive for [`UNREACHABLE_AFTER`].
     pub unreachable: BTreeSet<NodeId>,
 }
 
@@ -44,7 +44,7 @@ pub fn candidates(state: &State, available: &BTreeSet<NodeId>) -> Vec<NodeId> {
 /// State that is kept between placement rounds.
 #[derive(Debug, Default)]
 pub(super) struct NodeWatch {
-    /// The time at which each silent candidate will count as unreachable.
+    /// The time at which each unresponsive candidate will count as unreachable.
     unreachable_at: BTreeMap<NodeId, Instant>,
     assignments: AssignmentCache,
 }
@@ -77,7 +77,7 @@ impl NodeWatch {
         PlacementNodes { candidates, assignments, is_stopping, silent, unreachable }
     }
 
-    /// Next time at which a silent node becomes unreachable.
+    /// Next time at which an unresponsive node becomes unreachable.
     pub(super) fn next_due(&self, now: Instant) -> Option<Instant> {
         self.unreachable_at.values().copied().filter(|at| *at > now).min()
     }

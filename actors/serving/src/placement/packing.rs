@@ -14,7 +14,7 @@ use crate::routing::routing_table::VersionId;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Packing {
-    /// The nodes of the versions that skip a full one.
+    /// The nodes of each version that skips a preferred node because that is full.
     pub(super) moved: BTreeMap<VersionId, Vec<NodeId>>,
     pub(super) shortages: Vec<Shortage>,
 }
@@ -24,7 +24,7 @@ pub(super) struct Packing {
 pub struct Shortage {
     pub model: ModelName,
     pub ordinal: Ordinal,
-    /// Whether a further node would take it off a full one.
+    /// Whether adding a node would move the version off a full node.
     pub needs_a_node: bool,
     label: String,
     loading_bytes: u64,
@@ -51,9 +51,9 @@ fn may_be_loaded(model: &Model) -> impl Iterator<Item = &Version> {
     versions.filter(|version| !matches!(version.phase, Phase::Failed(_) | Phase::Retired))
 }
 
-/// Whether one node has room for everything. This is quick, and may say no although it has.
+/// Whether everything fits on one node. This check is fast, but may return a false negative.
 fn surely_fits(state: &State, budget: u64) -> bool {
-    // Every question about one model needs this sum over all of them, so the last result is kept with its inputs.
+    // Every query about one model needs this sum over all of them, so the last result is kept with its inputs.
     static LAST: Mutex<Option<(Models, Vec<ModelName>, u64)>> = Mutex::new(None);
     let in_rollouts = Vec::from_iter(state.rollouts.active().map(|rollout| rollout.spec.model.clone()));
     let known = LAST.lock().clone().filter(|(models, earlier, _)| {
@@ -87,13 +87,14 @@ struct Claim<'a> {
 }
 
 impl Claim<'_> {
-    /// Whether it keeps its memory from later versions. Any other only has to fit beside such versions.
+    /// Whether the version reserves its memory against later versions. Other versions only have to fit next
+    /// to those that do.
     fn stays(&self) -> bool {
         self.turn.rank.is_resident() || self.turn.rank == Rank::Pushed && self.model.idle_millis == 0
     }
 }
 
-/// Versions in the order in which they choose. All nodes must agree, so traffic counts only once all know ranks.
+/// Versions in placement order. All nodes must agree, so traffic counts only once all support ranks.
 fn in_turn(state: &State) -> Vec<Claim<'_>> {
     let mut all = Vec::new();
     let has_ranks = has_ranks(state);
@@ -182,7 +183,7 @@ pub(super) fn pack(
             });
         }
         if claim.stays() {
-            // A version that does not fit must not keep the smaller ones after it away.
+            // A version that does not fit must not block smaller versions after it.
             for node in free {
                 rooms.entry(node).and_modify(|room| room.residents.add(footprint));
             }
@@ -197,8 +198,8 @@ pub(super) fn pack(
     packing
 }
 
-/// A number of nodes with which [`pack`] finds room for all replicas, whatever their order; 0 if one node is enough.
-/// New nodes are taken to be like the largest, and much smaller ones are not counted on.
+/// A number of nodes with which [`pack`] finds capacity for all replicas, whatever their order; 0 if one node is
+/// enough. New nodes are taken to be like the largest, and much smaller ones are not counted on.
 pub(super) fn nodes_enough(state: &State, budgets: &BTreeMap<NodeId, u64>) -> u32 {
     let Some((&node, &largest)) = budgets.iter().max_by_key(|(_, budget)| **budget) else { return 0 };
     if pack(state, &[(node, largest)].into(), |_, _| vec![node]).shortages.is_empty() {

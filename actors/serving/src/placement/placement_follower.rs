@@ -46,12 +46,12 @@ use crate::versions::freed_memory;
 use crate::versions::host::{LoadedVersion, VersionHost};
 use crate::versions::local_versions::LocalVersions;
 
-/// Most versions that are fetched and loaded at the same time.
+/// Maximum number of versions that are fetched and loaded at the same time.
 const LOADS_AT_ONCE: usize = 2;
 /// The same for versions that requests are waiting for, so that they do not queue behind two slow loads.
 const REQUESTED_LOADS_AT_ONCE: usize = 4;
-/// Most versions with an idle time that are kept only because they were loaded recently. Pushing thousands of
-/// models therefore does not fill the memory.
+/// Maximum number of versions with an idle time that are kept only because they were loaded recently. Pushing
+/// thousands of models therefore does not fill the memory.
 const RECENT_VERSIONS_MAX: usize = 64;
 /// Time for which a version that other nodes serve is kept, because peers that do not know about them yet may
 /// still send requests for it.
@@ -67,8 +67,8 @@ const TURN_WAIT_MAX: Duration = Duration::from_secs(30);
 const HEALTH_WAIT_MAX: Duration = Duration::from_secs(5);
 const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(60);
 const START_LOOK_AGAIN: Duration = Duration::from_millis(10);
-/// Number of refusals after which the runtime is believed. It may also refuse a model because memory is
-/// short.
+/// Number of refusals after which a load failure counts as permanent. The runtime may also refuse a model
+/// because memory is short.
 const REFUSALS_BELIEVED: u32 = 3;
 /// Time between two checks of a version that does not work, or that requests are waiting for.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
@@ -86,17 +86,17 @@ pub(crate) struct PlacementFollower {
     pub artifacts: ArtifactStore,
     /// Loads the versions.
     pub host: VersionHost,
-    /// Is told which versions take requests.
+    /// Receives the versions that take requests.
     pub local: Arc<LocalVersions>,
-    /// Is told which versions are loaded, and which have failed.
+    /// Receives the loaded and the failed versions.
     pub board: Arc<ReadinessBoard>,
     /// Knows which versions get requests.
     pub usage: Arc<VersionUsage>,
-    /// Is told which versions are unloaded, because explainers hold sessions of their own.
+    /// Is notified of unloads, because explainers hold their own sessions.
     pub explaining: Arc<Explaining>,
     /// Knows which versions must not be loaded again at once.
     pub crashes: Arc<CrashHistory>,
-    /// Is told how well the versions fit into their budget.
+    /// Receives updates on how well the versions fit into the memory budget.
     pub pressure: Arc<MemoryPressure>,
     pub model_memory: MemoryBudget,
     /// Longest time for fetching and loading a version.
@@ -128,7 +128,7 @@ impl Ticket {
     }
 }
 
-/// What this node has and wants under the name of one model.
+/// The actual and desired versions of one model name on this node.
 #[derive(Default)]
 struct ModelWork {
     entries: BTreeMap<VersionId, Entry>,
@@ -139,10 +139,10 @@ struct ModelWork {
 
 enum Done {
     Load(Result<Arc<LoadedVersion>, LoadFailure>),
-    /// The files and packages of a version that is left out for lack of memory are there.
+    /// The files and packages are ready for a version that stays unloaded for lack of memory.
     Prepared,
     Unload,
-    /// An unload that has made room for another version.
+    /// An eviction in favor of another version.
     Displacement,
 }
 
@@ -182,7 +182,7 @@ impl Work {
         self.models.get_mut(model)?.entries.get_mut(&id)
     }
 
-    /// Numbers a failure, so that other nodes can tell it from the one before.
+    /// Numbers a failure, so that other nodes can distinguish it from the one before.
     fn attempt(&mut self, failure: LoadFailure) -> LoadFailure {
         self.failed_attempts += 1;
         LoadFailure { attempt: self.failed_attempts, ..failure }
@@ -252,12 +252,13 @@ impl PlacementFollower {
             }
             self.begin_loads(&mut work, &input);
             work.lend_spare_memory(self.model_memory.bytes, has_grown);
-            // The report must show the versions that have made room, or were left out.
+            // The report must show the versions that were evicted, or were left out.
             while let Some(model) = work.changed.pop_first() {
                 self.replan(&mut work, &input, &model, now);
             }
             self.board.announce(work.report.clone());
-            // After a quick restart, the cluster may still take this node for stopping, and place nothing on it.
+            // After a quick restart, the cluster may still consider this node to be stopping, and place nothing
+            // on it.
             if !known_nodes.is_stopping {
                 self.board.mark_planned();
             }
@@ -295,7 +296,7 @@ impl PlacementFollower {
             return waited >= if status.has_quorum { CATCH_UP_WAIT_MAX } else { HEALTH_WAIT_MAX };
         }
         let health = self.peers.health().borrow().clone();
-        // A leader of an older release confirms nothing, but gossip may have heard all members.
+        // A leader of an older release confirms nothing, but gossip may have reached all members.
         let state = self.consensus.applied().state;
         let knows_all = state.members.iter().all(|member| health.healthy.contains(&member.node_id));
         health.is_confirmed || knows_all || waited >= HEALTH_WAIT_MAX
@@ -305,7 +306,7 @@ impl PlacementFollower {
     fn replan(&self, work: &mut Work, input: &PlacementInput<'_>, name: &ModelName, now: Instant) {
         let mut model = work.models.remove(name).unwrap_or_default();
         let known = input.state.models.get(name.as_str());
-        // Having been loaded lately does not keep an outdated version, so only requests count with its own idle time.
+        // A recent load does not keep an outdated version loaded. Only requests within its own idle time do.
         let idle = Duration::from_millis(known.map_or(0, |model| model.idle_millis));
         let idle_time = |id: VersionId| known.map_or(idle, |model| idle_time(input.state, model, id.ordinal));
         for id in model.entries.keys().chain(&model.in_use) {
@@ -456,7 +457,8 @@ impl PlacementFollower {
                 Admission::Start | Admission::Wait => None,
             };
             if let Some(done) = unloaded {
-                // A lack of memory lets the version take the place of the live one, so nothing else may be wrong.
+                // A version that is only short of memory may replace the live one, so all other failures must be
+                // ruled out first.
                 work.spawn(model, id, async move {
                     let is_pushed = order.turn.rank == Rank::Pushed;
                     let prepared =

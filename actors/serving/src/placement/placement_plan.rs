@@ -45,7 +45,7 @@ pub enum LocalPhase {
     },
 }
 
-/// What this node has under the name of one model. It may include versions of a deleted model of that name.
+/// This node's versions under the name of one model. It may include versions of a deleted model of that name.
 #[derive(Debug, Clone, Default)]
 pub struct LocalState {
     pub versions: BTreeMap<VersionId, LocalPhase>,
@@ -69,7 +69,7 @@ pub struct LoadOrder {
     pub id: VersionId,
     /// Key of the version in the host.
     pub key: VersionKey,
-    /// The version as it stands in the log.
+    /// The version as stored in the Raft log.
     pub version: Arc<Version>,
     pub urgency: Urgency,
     pub turn: MemoryPriority,
@@ -215,7 +215,7 @@ fn plan_wanted(
         let skips_turn = phase == Some(&LocalPhase::Queued) || urgency == Urgency::Requested;
         if skips_turn || is_our_turn(input, local, &placed, id) {
             let key = VersionKey { model: model.name.clone(), ordinal };
-            // A silent peer may hold the version.
+            // An unresponsive peer may hold the version.
             let may_fall_back = input.nodes.silent.is_empty() && !has_sound_peer(input, id);
             plan.load.push(LoadOrder { id, key, version: Arc::clone(version), urgency, turn, may_fall_back });
         } else {
@@ -255,7 +255,7 @@ fn urgency(input: &PlacementInput<'_>, version: &Version, id: VersionId) -> Urge
     }
 }
 
-/// Whether the peers of earlier waves have loaded the version, have failed to, or cannot be heard. Returns true
+/// Whether the peers of earlier waves have loaded the version, have failed to, or are unreachable. Returns true
 /// at once if no other version of the model answers on this node.
 fn is_our_turn(input: &PlacementInput<'_>, local: &LocalState, placed: &[NodeId], id: VersionId) -> bool {
     let answers_here = local.versions.iter().any(|(other, phase)| {

@@ -1,4 +1,4 @@
-//! Orders versions by their claim to memory, from the replicated state alone. Pure.
+//! Orders versions by their priority for memory, from the replicated state alone. Pure.
 
 use starling_domain::placement::MEMORY_RANKS_SINCE;
 use starling_domain::{Model, Phase, State, Version};
@@ -6,23 +6,23 @@ use starling_domain::{Model, Phase, State, Version};
 use super::placement_plan::loads_on_demand;
 use crate::routing::idle_time::has_traffic;
 
-/// The strongest claim comes first.
+/// The highest priority comes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Rank {
-    /// It has traffic, and no idle time or a rollout. It is never unloaded for lack of memory.
+    /// The version has traffic, and no idle time or a rollout. It is never unloaded for lack of memory.
     Fixed,
-    /// It has no traffic and no idle time, but some nodes would not load it again on request.
+    /// The version has no traffic and no idle time, but some nodes would not load it again on request.
     Kept,
-    /// It is being pushed.
+    /// The version is being pushed.
     Pushed,
-    /// It has traffic and an idle time. The least recently used one gives way.
+    /// The version has traffic and an idle time. The least recently used one is evicted.
     Idle,
-    /// It is ready and has no traffic. It gives way first, and is loaded again on request.
+    /// The version is ready and has no traffic. It is evicted first, and reloaded on request.
     Spare,
 }
 
 /// The order in which versions get memory. The oldest version of each model comes before the second of any, so that a
-/// retrained model does not drive others away.
+/// retrained model does not evict other models.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MemoryPriority {
     pub(super) rank: Rank,
@@ -34,18 +34,18 @@ pub struct MemoryPriority {
 }
 
 impl Rank {
-    /// Whether such a version is never unloaded to make room.
+    /// Whether such a version is never evicted.
     pub(super) fn is_resident(self) -> bool {
         matches!(self, Self::Fixed | Self::Kept)
     }
 
-    /// Whether such a version takes the place of others only while a request waits for it.
+    /// Whether such a version evicts others only while a request waits for it.
     pub(super) fn gives_way(self) -> bool {
         matches!(self, Self::Idle | Self::Spare)
     }
 }
 
-/// Whether all members let versions without traffic give way.
+/// Whether all members support evicting versions without traffic.
 pub(super) fn has_ranks(state: &State) -> bool {
     state.members.iter().all(|member| member.max_feature_level >= MEMORY_RANKS_SINCE)
 }
@@ -62,7 +62,7 @@ pub(super) fn rank(state: &State, model: &Model, version: &Version) -> Rank {
     }
 }
 
-/// The turns of some versions of one model, which must be given from the oldest to the newest.
+/// The priorities of some versions of one model, which must be given from the oldest to the newest.
 pub(super) fn turns<'a>(
     model: &Model,
     ranked: impl Iterator<Item = (Rank, &'a Version)>,

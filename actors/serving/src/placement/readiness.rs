@@ -19,7 +19,7 @@ use super::readiness_view::{NodeReadiness, ReadinessView};
 /// Longest time between two messages of a peer.
 pub const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// If a peer has been silent for this long, its report is forgotten.
+/// If a peer has been unresponsive for this long, its report is forgotten.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 const RECONNECT_WAIT_MIN: Duration = Duration::from_millis(50);
 const RECONNECT_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -127,8 +127,8 @@ fn replace(view: &mut Arc<ReadinessView>, newer: Option<ReadinessView>) -> bool 
     true
 }
 
-/// Listens to every peer that is healthy or that gossip hears, because an unhealthy node still predicts. Never
-/// returns. Dropping the future stops listening.
+/// Listens to every peer that is healthy or that gossip reaches, because an unhealthy node still predicts.
+/// Never returns. Dropping the future stops listening.
 pub async fn follow_peers(board: Arc<ReadinessBoard>, peers: Peers) {
     let mut live = peers.live();
     let mut health = peers.health();

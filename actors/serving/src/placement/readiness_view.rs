@@ -21,7 +21,7 @@ pub struct LoadFailure {
     pub reason: String,
     /// Whether the runtime refused the file itself, so that fetching it again changes nothing.
     pub refused: bool,
-    /// Differs for each failed load on a node. 0 if no further attempt can be told from this one.
+    /// Differs for each failed load on a node. 0 if no further attempt can be distinguished from this one.
     pub attempt: u64,
     /// Whether only the memory budget is in the way.
     pub lacks_memory: bool,
@@ -33,7 +33,7 @@ impl LoadFailure {
     }
 }
 
-/// Report of one node about its versions. Clones share their data. The node's load is kept apart, in
+/// Report of one node about its versions. Clones share their data. The node's load is kept separately, in
 /// [`NodeLoad`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeReadiness {
@@ -45,7 +45,7 @@ pub struct NodeReadiness {
     pub engines: OrdMap<VersionId, String>,
     /// Loaded Python models, each with the versions of Python and of its packages.
     pub packages: OrdMap<VersionId, String>,
-    /// Loaded Python models with doubts that did not keep them from loading.
+    /// Loaded Python models with warnings that did not keep them from loading.
     pub warnings: OrdMap<VersionId, Vec<String>>,
     /// Loaded classifiers that name their classes.
     pub classes: OrdMap<VersionId, Arc<[OutputClasses]>>,
@@ -147,7 +147,7 @@ impl NodeReadiness {
         self.warnings.get(&id).is_some_and(|warnings| starling_engine::has_fallen_back(warnings))
     }
 
-    /// Removes everything that the report says about a version.
+    /// Removes a version from every part of the report.
     pub fn remove(&mut self, id: VersionId) {
         self.loaded.remove(&id);
         self.batching_notices.remove(&id);
@@ -303,12 +303,13 @@ impl ReadinessView {
         !self.holders(version.id).is_empty() || self.is_available_on_demand(version)
     }
 
-    /// Most rows of one run, as reported by any node that has the version loaded.
+    /// Maximum number of rows of one run, as reported by any node that has the version loaded.
     pub fn max_batch(&self, version: VersionId) -> Option<u32> {
         self.by_node.values().find_map(|known| known.readiness.loaded.get(&version).copied())
     }
 
-    /// Says why a version is not batched and how to change that, as reported by any node that has it loaded.
+    /// Explains why a version is not batched and how to change that, as reported by any node that has it
+    /// loaded.
     pub fn batching_notice(&self, version: VersionId) -> Option<&str> {
         self.by_node
             .values()
@@ -321,7 +322,7 @@ impl ReadinessView {
         self.by_node.values().find_map(|known| known.readiness.classes.get(&version))
     }
 
-    /// Says which engine runs a tree model, as reported by any node that has it loaded.
+    /// Describes which engine runs a tree model, as reported by any node that has it loaded.
     pub fn engine(&self, version: VersionId) -> Option<&str> {
         self.by_node.values().find_map(|known| known.readiness.engines.get(&version)).map(String::as_str)
     }
@@ -349,7 +350,7 @@ impl ReadinessView {
     }
 }
 
-/// Draws two candidates at random, and returns the one with the lower load. This is nearly as good as
+/// Picks two candidates at random, and returns the one with the lower load. This is nearly as good as
 /// comparing all candidates, and keeps nodes from all choosing the same one. `random` is any number.
 pub fn less_loaded_of_two(candidates: &[Replica], random: u64) -> Option<&Replica> {
     let count = candidates.len() as u64;
@@ -360,7 +361,7 @@ pub fn less_loaded_of_two(candidates: &[Replica], random: u64) -> Option<&Replic
     if count == 1 {
         return candidates.first();
     }
-    // The second candidate is drawn from the others, so it differs from the first.
+    // The second candidate is picked from the others, so it differs from the first.
     let second = (first + 1 + (random / count) % (count - 1)) % count;
     let first = &candidates[first as usize];
     let second = &candidates[second as usize];

@@ -106,7 +106,7 @@ impl Pending {
         now: Instant,
     ) -> Vec<ModelCommand> {
         if !self.stores_classes && state.cluster.feature_level >= CLASSES_SINCE {
-            // Versions of earlier releases get theirs now.
+            // Versions from earlier releases get their classes stored now.
             self.stores_classes = true;
             self.changes = ModelChanges::default();
         }

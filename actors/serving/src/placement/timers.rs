@@ -1,4 +1,4 @@
-//! Remembers for each model when it must be looked at again although nothing has changed.
+//! Per-model timers for replanning when no event occurs.
 
 use std::collections::{BTreeSet, HashMap};
 

@@ -65,7 +65,7 @@ mod tests {
         assert_eq!(settled(), place);
         inspect(&place).unwrap();
 
-        // Imitates a failing disk: one bit of the weights changes, or the file is cut.
+        // Imitates a failing disk: one bit of the weights changes, or the file is truncated.
         let weights = place.join("weights/w.bin");
         let sound = fs::read(&weights).unwrap();
         let mut rotten = sound.clone();

@@ -17,7 +17,7 @@ use crate::routing::routing_table::{RoutedVersion, VersionId};
 #[derive(Debug, Default)]
 pub struct VersionUsage {
     versions: RwLock<HashMap<VersionId, Arc<LastRequest>>>,
-    /// Versions that were added, or whose wait began or ended, since the placement last looked.
+    /// Versions that were added, or whose wait began or ended, since the placement last checked.
     added: Mutex<BTreeSet<(ModelName, VersionId)>>,
     was_added: Notify,
 }

@@ -13,9 +13,9 @@ use crate::routing::router::Routed;
 use crate::routing::routing_table::RoutedVersion;
 
 /// Parameters that a response carries unless the request asks for none. `starling_rollout` is absent if no
-/// rollout drew, and `starling_arm` also if the request takes no part in it. `starling_retried` is present
-/// only if the stable version answered after a failure, and `starling_cut_off` only if the model has a fence
-/// and the node is cut off from the cluster.
+/// rollout assigned the version, and `starling_arm` also if the request takes no part in it.
+/// `starling_retried` is present only if the stable version answered after a failure, and `starling_cut_off`
+/// only if the model has a fence and the node is partitioned from the cluster.
 #[derive(Debug)]
 pub struct DecisionParameters {
     pub routed: Routed,

@@ -1,5 +1,5 @@
-//! Keeps the newest error texts of each version, for people who ask why requests fail. Only failed requests
-//! pass here. Like the node's log, the texts have the quotations that callers do not get.
+//! Keeps the newest error messages of each version, so that users can see why requests fail. Only failed
+//! requests reach this module. Like the node's log, the messages include quoted data that callers do not get.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hasher};
@@ -16,13 +16,13 @@ use crate::routing::router::Routed;
 use crate::routing::routing_table::VersionId;
 use crate::traffic::request_metrics::code_of;
 
-/// Texts that are kept of one version.
+/// Number of messages kept per version.
 const TEXTS_MAX: usize = 20;
-/// Versions whose texts are kept.
+/// Versions whose messages are kept.
 const VERSIONS_MAX: usize = 512;
-/// Longer texts are cut.
+/// Longer messages are truncated.
 const TEXT_BYTES_MAX: usize = 512;
-/// Most failures of one model that are logged in a second.
+/// Maximum number of failures of one model that are logged in a second.
 const LOGGED_PER_SECOND_MAX: u32 = 5;
 
 #[derive(Debug, Default)]
@@ -51,7 +51,7 @@ pub struct ErrorText {
     pub newest_unix_micros: u64,
 }
 
-/// Texts with the same result differ only in their numbers. Digits within a word, such as `x1`, are part of
+/// Messages with the same hash differ only in their numbers. Digits within a word, such as `x1`, are part of
 /// the word.
 pub fn reason_of(text: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
@@ -71,8 +71,8 @@ impl ErrorTexts {
         self.note_at(starling_timing::unix_micros(), request, request_id, error);
     }
 
-    /// Logs an internal error that a caller gets. `id` is the protocol's field, which tells the messages of a gRPC stream
-    /// apart.
+    /// Logs an internal error that a caller gets. `id` is the protocol's field, which distinguishes the messages of a
+    /// gRPC stream.
     pub(crate) fn log(&self, routed: &Routed, request_id: &str, id: &str, error: &InferError) {
         let InferError::Internal(reason) = error else { return };
         let mut paces = self.paces.lock();
@@ -152,7 +152,7 @@ impl ErrorTexts {
         removed
     }
 
-    /// The texts of all versions of a model, in no particular order.
+    /// The messages of all versions of a model, in no particular order.
     pub(crate) fn for_model(&self, model_id: u64) -> Vec<(Ordinal, ErrorText)> {
         let by_version = self.by_version.lock();
         let of_model = by_version.iter().filter(|(version, _)| version.model_id == model_id);

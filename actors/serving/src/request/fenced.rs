@@ -12,14 +12,14 @@ use crate::context::bounded_by;
 use crate::request::serve::InferenceInner;
 use crate::routing::router::Routed;
 
-/// Within this time, a node that was paused or has just started gets its lease, or it is cut off.
+/// Within this time, a node that was paused or has just started gets its lease, or it is partitioned.
 const LEASE_WAIT_MAX: Duration = Duration::from_secs(3);
-/// Delay that a refused client is told to wait before it tries this node again.
+/// The retry delay that is sent to a refused client.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 impl InferenceInner {
-    /// Routes by the newest weights once this node has a lease again. If it is cut off, routes by the state
-    /// that it knows, as far as the fence allows.
+    /// Routes by the newest weights once this node has a lease again. If it is partitioned, routes by the
+    /// state that it knows, as far as the fence allows.
     pub(in super::super) async fn route_without_lease(
         &self,
         request: &ModelInferRequest,

@@ -1,4 +1,4 @@
-//! Answers questions about models: signatures, configuration, counts and states.
+//! Queries for model metadata: signatures, configuration, statistics and readiness.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -31,8 +31,8 @@ use crate::traffic::stage_traffic::Traffic;
 const LOADING_LOOK_AGAIN: Duration = Duration::from_millis(20);
 
 impl Inference {
-    /// Whether this node can answer for the model. `version` is a label or ordinal; if empty, the versions in
-    /// the route count. An idle version is ready, and asking does not load it.
+    /// Whether this node can serve the model. `version` is a label or ordinal; if empty, the versions in the
+    /// route count. An idle version is ready, and asking does not load it.
     pub fn model_ready(&self, model: &str, version: &str) -> Result<bool, InferError> {
         let view = self.inner.board.view();
         self.inner.look_up(|table| {
@@ -60,7 +60,7 @@ impl Inference {
         }
     }
 
-    /// Returns once this node can answer for the model. Idle versions in the route are loaded. Fails with the
+    /// Returns once this node can serve the model. Idle versions in the route are loaded. Fails with the
     /// reason if no version is ready or being loaded, or after `timeout`.
     pub async fn wait_until_loaded(&self, model: &str, timeout: Duration) -> Result<(), InferError> {
         let failed = |reason: &str| InferError::Unavailable(format!("failed to load '{model}': {reason}"));
@@ -241,7 +241,7 @@ impl Inference {
         self.inner.board.view().holders(version.id).iter().map(|holder| holder.node_id).collect()
     }
 
-    /// Whether the version is unloaded because it has had no requests, or has given way to others.
+    /// Whether the version is unloaded because it has had no requests, or has been evicted for others.
     pub fn is_idle(&self, model: &str, ordinal: u64) -> bool {
         let table = self.inner.routing.table();
         let view = self.inner.board.view();
@@ -249,7 +249,7 @@ impl Inference {
         version.is_some_and(|version| view.is_available_on_demand(version))
     }
 
-    /// Has a version loaded and kept, as a waiting request would, until the result is dropped.
+    /// Loads a version and keeps it loaded, as a waiting request would, until the result is dropped.
     pub fn request_load(&self, model: &str, ordinal: Ordinal) -> Option<UsageGuard<'_>> {
         let table = self.inner.routing.table();
         Some(self.inner.usage.wait_for(table.model(model)?.version(ordinal)?))
@@ -270,7 +270,7 @@ impl Inference {
         self.inner.underived.recent_reasons(model)
     }
 
-    /// Says why a loaded version is not batched and how to change that.
+    /// Explains why a loaded version is not batched and how to change that.
     pub fn batching_notice(&self, model: &str, ordinal: u64) -> Option<String> {
         let table = self.inner.routing.table();
         let version = table.model(model)?.version(Ordinal::new(ordinal))?;
@@ -286,7 +286,7 @@ impl Inference {
             .unwrap_or_default()
     }
 
-    /// Doubts about a loaded Python model that did not keep it from loading.
+    /// Warnings about a loaded Python model that did not keep it from loading.
     pub fn warnings(&self, model: &str, ordinal: u64) -> Vec<String> {
         let table = self.inner.routing.table();
         let Some(version) = table.model(model).and_then(|model| model.version(Ordinal::new(ordinal))) else {
@@ -301,7 +301,7 @@ impl Inference {
         version.classes.clone().or_else(|| self.inner.board.view().classes(id).cloned()).unwrap_or_default()
     }
 
-    /// Says which engine runs a loaded tree model, and why.
+    /// Describes which engine runs a loaded tree model, and why.
     pub fn engine(&self, model: &str, ordinal: u64) -> Option<String> {
         let table = self.inner.routing.table();
         let version = table.model(model)?.version(Ordinal::new(ordinal))?;

@@ -25,8 +25,9 @@ impl<'a> Attempt<'a> {
 }
 
 impl InferenceInner {
-    /// Forwards a request for which this node is too busy to one less busy peer. If that peer has no room
-    /// either, this node's refusal stands: a peer does not forward requests, and no second peer is asked.
+    /// Forwards a request for which this node is too busy to one less busy peer. If that peer has no capacity
+    /// either, this node's refusal is returned: a peer does not forward requests, and no second peer is
+    /// tried.
     pub(super) async fn answer_where_there_is_room(
         &self,
         ServeError { error, overflow }: ServeError,
@@ -116,7 +117,8 @@ impl InferenceInner {
                 waiter = Some((place, self.usage.wait_for(version)));
             }
             let is_on_demand = self.board.view().is_available_on_demand(version);
-            // If a version has not loaded in the place of the live one, the earlier split is about to return.
+            // If a version has failed to load after evicting the live one, the earlier split is about to
+            // return.
             if waits_in_place && !is_on_demand {
                 waiting_since = None;
                 has_failed_in_place = true;

@@ -26,7 +26,7 @@ struct PassThroughTensor {
     data_type: DataType,
     shape: Vec<i64>,
     raw: Bytes,
-    /// Names the elements that only stand in for a null.
+    /// Lists the elements that are placeholders for null.
     missing: Option<InferParameter>,
 }
 

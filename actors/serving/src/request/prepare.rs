@@ -1,4 +1,4 @@
-//! The second stage: the part of each feature that comes before the model. A refusal here counts against no version.
+//! The second stage: preprocessing, before the model runs. A refusal here counts against no version.
 
 use std::time::Duration;
 
@@ -18,11 +18,11 @@ use crate::routing::router::Routed;
 use crate::scheduling::admission::AdmissionPermit;
 use crate::shadowing::PendingCopies;
 
-/// A longer id of a failed request is cut in the node's log.
+/// A longer id of a failed request is truncated in the node's log.
 const LOGGED_ID_BYTES_MAX: usize = 128;
 
-/// Holds what each feature leaves for its part after the model. `respond` and [`Self::may_share_a_run`] name every
-/// field, so a new feature does not compile until both handle it.
+/// The state that each feature passes from preprocessing to postprocessing. `respond` and
+/// [`Self::may_share_a_run`] name every field, so a new feature does not compile until both handle it.
 #[derive(Default)]
 pub(super) struct Prepared {
     pub logged_id: Box<str>,
@@ -47,7 +47,7 @@ pub(super) struct RequestFacts<'a> {
 }
 
 impl<'a> RequestFacts<'a> {
-    /// The version that runs the request and for which it counts. In an outage, that is not the one that it has drawn.
+    /// The version that runs the request and for which it counts. In an outage, that is not the assigned version.
     pub fn counted(&self) -> &'a Routed {
         self.prepared.stand_in().unwrap_or(self.routed)
     }
@@ -158,13 +158,13 @@ impl Prepared {
             has_listed_outputs,
             // Only a listed output has classes.
             classification: _,
-            // Rows have their own way to the same inputs.
+            // Stream rows get their looked-up inputs separately.
             lookups: _,
             candidates,
             // A stream has these fields itself.
             pass_through: _,
             explanation,
-            // Each row draws its own shadows.
+            // Shadows are sampled for each row.
             copies: _,
         } = self;
         !has_listed_outputs
@@ -173,7 +173,7 @@ impl Prepared {
             && routed.model.shadows.is_empty()
     }
 
-    /// The same for one run of rows that may share it.
+    /// Returns the prepared state for one run of rows that may share it.
     pub fn for_shared_run(&self) -> Self {
         Self { sent: self.sent.clone(), facts: RunFacts { is_shared: true, body: None }, ..Self::default() }
     }

@@ -46,7 +46,7 @@ impl Candidates {
         rules.map_or(Ok(()), |rules| Err(InferError::InvalidArgument(rules.no_candidates())))
     }
 
-    /// Gives each candidate the single values of the request. `None` if it is not ranked.
+    /// Broadcasts the request's single values to all candidates. `None` if it is not ranked.
     pub(crate) fn new(
         schema: &RequestSchema,
         context: &RequestContext<'_>,
@@ -111,7 +111,8 @@ impl Candidates {
         Ok(Some(Self { rows: rows as usize, ids, missing_ids }))
     }
 
-    /// Lets a caller send whole ids to a model that takes them as floats. Comes after the copy for the response.
+    /// Lets a caller send integer ids to a model that takes them as floats. Comes after the copy for the
+    /// response.
     pub(crate) fn convert_ids(&self, schema: &RequestSchema, request: &mut ModelInferRequest) {
         let Some(field) = schema.ranking.as_ref().and_then(|rules| schema.field(&rules.items)) else {
             return;
@@ -177,7 +178,7 @@ fn scores_in(response: &ModelInferResponse, output: &str, column: usize) -> Opti
     all.iter().skip(column).step_by(width).map(|score| elements::number(data_type, score)).collect()
 }
 
-/// Leaves the returned rows, in the outputs and in their explanations, and names them.
+/// Keeps only the returned rows in the outputs and their explanations, and lists these rows in the response.
 pub(super) fn cut(list: &ServedList, signature: &Signature, response: &mut ModelInferResponse) {
     let best = list.returned();
     let is_of_items = |name: &str| {

@@ -42,7 +42,7 @@ impl Inference {
         self.inner.served_lists.has_served(decision, item)
     }
 
-    /// A list goes with any of its items.
+    /// A list is erased if any of its items is.
     pub fn remove_served_lists(&self, model: &str, unwanted: Unwanted<'_>) {
         let table = self.inner.routing.table();
         let Ok(model) = find_model(&table, model) else { return };
@@ -59,7 +59,8 @@ impl Inference {
         self.inner.served_lists.remove(|list| list.decision.model_id == model.model.id && is_unwanted(list));
     }
 
-    /// An example shows the values of several rows, so it goes with any of them. Returns the number of examples.
+    /// An example shows the values of several rows, so it is erased if any of them is. Returns the number of
+    /// examples.
     pub fn remove_shadow_examples(&self, model: &str, unwanted: Unwanted<'_>) -> usize {
         let is_unwanted = |example: &ShadowExample| match unwanted {
             Unwanted::Before(time) => example.compared_unix_micros < time,
@@ -98,7 +99,7 @@ impl Inference {
         stores.map(|store| store.clear_cache()).sum::<usize>() + self.drop_probe_requests(model)
     }
 
-    /// Drops the callers' requests that health probes repeat; later ones take their place. Returns their number.
+    /// Drops the callers' requests that health probes repeat; later ones replace them. Returns their number.
     pub fn drop_probe_requests(&self, model: &str) -> usize {
         let table = self.inner.routing.table();
         let Ok(model) = find_model(&table, model) else { return 0 };

@@ -29,7 +29,7 @@ use crate::traffic::request_metrics::code_of;
 
 /// Threads beyond this number share parts of the ring.
 const THREADS_MAX: usize = 16;
-/// Longest request id that is kept, in bytes. Longer ones are cut.
+/// Longest request id that is kept, in bytes. Longer ones are truncated.
 const REQUEST_ID_BYTES_MAX: usize = 256;
 const OUTCOME_ANSWERED: &str = "OK";
 
@@ -37,9 +37,9 @@ const OUTCOME_ANSWERED: &str = "OK";
 pub struct RecordLimits {
     /// Number of records on this node; 0 to make none.
     pub records: usize,
-    /// Most parameters of one request that are kept.
+    /// Maximum number of parameters of one request that are kept.
     pub parameters_max: usize,
-    /// Most bytes of their names and values together. Parameters beyond this limit are left out.
+    /// Maximum number of bytes of their names and values together. Parameters beyond this limit are left out.
     pub parameter_bytes_max: usize,
 }
 
@@ -68,23 +68,23 @@ pub struct DecisionRecord {
     pub version: Arc<RoutedVersion>,
     /// Probability of this choice, as in the response.
     pub propensity: f64,
-    /// The rollout that drew the version, if any.
+    /// The rollout that assigned the version, if any.
     pub rollout: Option<Arc<RoutedRollout>>,
     /// The client's own id; empty if it gave none.
     pub request_id: String,
     pub principal: Principal,
-    /// Only the origin of the key is kept, because the key itself may name a person.
+    /// Only the origin of the key is kept, because the key itself may identify a user.
     pub key: KeyOrigin,
     /// The request's own parameters, sorted by name.
     pub parameters: Vec<(String, ParameterChoice)>,
     pub parameters_left_out: u32,
     /// Microseconds since 1970, by this node's clock.
     pub arrived_unix_micros: u64,
-    /// Time from the arrival to the answer.
+    /// Time from the arrival to the response.
     pub latency: Duration,
     /// `OK` or the status code; `CANCELLED` if the caller went away.
     pub outcome: &'static str,
-    /// The node that ran the request; `None` without an answer.
+    /// The node that ran the request; `None` without a response.
     pub answered_by: Option<NodeId>,
     /// The stable version, if it answered because the chosen one had failed.
     pub retried_on: Option<Arc<RoutedVersion>>,
@@ -116,7 +116,7 @@ impl RecentDecisions {
     }
 
     /// Copies what the record needs from the request; `None` if records are switched off. A record that is
-    /// dropped before it is finished says `CANCELLED`.
+    /// dropped before it is finished gets the outcome `CANCELLED`.
     pub(crate) fn begin<'a>(
         &'a self,
         request: &ModelInferRequest,
@@ -300,7 +300,7 @@ pub struct RecordFilter {
     pub model: String,
     /// Only the record of this decision.
     pub decision: Option<Decision>,
-    /// Most records to return.
+    /// Maximum number of records to return.
     pub limit: usize,
 }
 

@@ -25,7 +25,8 @@ pub fn is_retried(code: Code) -> bool {
     !matches!(code, InvalidArgument | FailedPrecondition | OutOfRange | Internal | Unknown | Unimplemented)
 }
 
-/// A stream waits for a service that is down. Earlier, that code would make a peer repeat the call.
+/// Converts an error so that a stream waits for a service that is down. Converting it earlier would make a
+/// peer repeat the call.
 pub(super) fn for_caller(error: InferError, context: &RequestContext<'_>) -> InferError {
     let waits = context.group.is_some() && error.run_fault() == Some(RunFault::Outage);
     if waits { InferError::Unavailable(error.to_string()) } else { error }
@@ -42,8 +43,8 @@ pub(super) struct OpenRecord<'a> {
 }
 
 impl InferenceInner {
-    /// Comes before the run, which takes the request. That needs its contents only if it is in the sample of the
-    /// inference log.
+    /// Must be called before the run consumes the request. The request needs its contents only if it is sampled
+    /// for the inference log.
     pub(super) fn open_record<'a>(
         &'a self,
         request: &ModelInferRequest,
@@ -65,14 +66,14 @@ impl InferenceInner {
 }
 
 impl OpenRecord<'_> {
-    /// An error means that the caller must not get the answer, because it could not be logged.
+    /// An error means that the caller must not get the response, because it could not be logged.
     pub(super) async fn record(
         self,
         latency: Duration,
         answer: Result<&NodeResponse, &InferError>,
     ) -> Result<(), InferError> {
         let Self { mut count, decision, log_entry, lists, facts, is_directed } = self;
-        // The next attempt takes the place of this one.
+        // The next attempt replaces this one.
         let comes_again = |error: &InferError| facts.context.group.is_some() && is_retried(grpc_code(error));
         if answer.is_err_and(comes_again) {
             count.discard();

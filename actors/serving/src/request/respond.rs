@@ -1,4 +1,4 @@
-//! The last stage: the part of each feature that comes after the model.
+//! The last stage: postprocessing, after the model has run.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ impl InferenceInner {
             has_listed_outputs: _,
             classification,
             lookups,
-            // The answer has their order.
+            // The response already has the ranked order.
             candidates: _,
             pass_through,
             explanation,

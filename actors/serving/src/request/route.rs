@@ -16,7 +16,8 @@ use crate::scheduling::admission::AdmissionPermit;
 /// Longest wait of a node that has just started until it has caught up with the cluster. Only then does it
 /// report a model as unknown.
 const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(10);
-/// Most requests that may wait for that, or for a version that no node has loaded. Further ones are refused.
+/// Maximum number of requests that may wait for that, or for a version that no node has loaded. Further ones
+/// are refused.
 pub(crate) const WAITERS_MAX: usize = 1_024;
 
 impl InferenceInner {
@@ -39,7 +40,7 @@ impl InferenceInner {
             Err(_) => {
                 Box::pin(self.wait_until_caught_up(context.deadline)).await?;
                 // The table is checked again even without a wait: the node may have caught up since the first
-                // look.
+                // check.
                 self.draw(request, context, context.arrived)?
             }
             Ok(routed) => routed,

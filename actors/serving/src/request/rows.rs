@@ -1,8 +1,8 @@
-//! Serves many messages of a stream that came as the rows of one request. Each row is routed, counted and logged as a
-//! request of its own, but the rows of one version share their lookups and their runs.
+//! Serves many messages of a stream that arrived as the rows of one request. Each row is routed, counted and logged as
+//! a request of its own, but the rows of one version share their lookups and their runs.
 //!
-//! Only what succeeds is done together. Any other row has not been counted yet, and takes the path of a single request,
-//! with the version that it has drawn and the stored rows that were fetched for it.
+//! Only successful rows are processed together. Any other row has not been counted yet, and takes the path of a single
+//! request, with its assigned version and the stored rows that were fetched for it.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -24,9 +24,9 @@ use crate::routing::router::Routed;
 use crate::versions::node_response::NodeResponse;
 use crate::versions::request_timer::RequestTimer;
 
-/// Most runs of one version and one call that wait or run at the same time.
+/// Maximum number of runs of one version and one call that wait or run at the same time.
 const RUNS_AT_ONCE: usize = 4;
-/// Most rows of one call that are served alone at the same time.
+/// Maximum number of rows of one call that are served alone at the same time.
 const ALONE_AT_ONCE: usize = 64;
 /// Limits on the rows of one version and one call that are timed for a gate on latency.
 const TIMED_ROWS_MAX: usize = 16;
@@ -59,7 +59,7 @@ pub fn set_routing_key(parameters: &mut ParameterMap, key: &str) {
 }
 
 struct Row<'a> {
-    /// In the request of the call.
+    /// The row's index in the request.
     index: usize,
     context: &'a RequestContext<'a>,
     routed: Routed,
@@ -76,7 +76,7 @@ struct Call<'a> {
 struct Batch<'a> {
     rows: Vec<&'a Row<'a>>,
     alike: &'a AlikeRows,
-    /// Among the alike rows.
+    /// A range within the rows that have the same schema.
     range: Range<usize>,
 }
 
@@ -104,7 +104,7 @@ impl Inference {
                     let key = (routed.version.id, routed.decision.epoch, routed.rollout().is_some());
                     groups.entry(key).or_default().push(Row { index, context, routed });
                 }
-                // It has to wait, or it fails.
+                // The row has to wait, or its routing fails.
                 _ => unrouted.push(call.answer_alone(index, context, None, None)),
             }
         }
@@ -126,7 +126,7 @@ impl<'a> Call<'a> {
         let _turn = self.alone.acquire().await;
         let mut request = Box::new(self.request.take(&[index]));
         set_routing_key(&mut request.parameters, key_of(context));
-        // The wait for its turn says nothing about its version.
+        // Time spent waiting for earlier rows must not count as the version's latency.
         let context = RequestContext { arrived: Instant::now(), ..context.clone() };
         let answer = Box::pin(self.inference.predict_as(request, &context, routed, fetched.as_ref())).await;
         (self.emit)(RowsOutcome::Alone(index, answer));
@@ -245,7 +245,7 @@ impl Batch<'_> {
         Some(outcomes)
     }
 
-    /// Records each row as a request of its own. Returns its place in the batch with the outcome.
+    /// Records each row as a request of its own. Returns its index in the batch with the outcome.
     async fn record(
         &self,
         inner: &InferenceInner,

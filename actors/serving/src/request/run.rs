@@ -1,5 +1,5 @@
-//! The third stage: has the version answer, on this node if it is loaded here and has room. The stable version may
-//! answer in its place.
+//! The third stage: runs the model, on this node if the version is loaded here and has capacity. The stable
+//! version may serve as a fallback.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,7 +25,7 @@ use crate::versions::served_version::ServeError;
 /// has just started. A version that is loaded on demand is waited for as long as loading may take.
 const HOLDER_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// One try to get an answer from a version.
+/// One try to get a response from a version.
 #[derive(Clone, Copy)]
 pub(super) struct Attempt<'a> {
     pub version: &'a RoutedVersion,
@@ -89,7 +89,8 @@ impl InferenceInner {
         self.complete(answer, facts)
     }
 
-    /// Names a stand-in, and orders the candidates. This comes before `record`, so a failure to rank counts as an error.
+    /// Records a fallback version, and ranks the candidates. This comes before `record`, so a failure to rank counts as
+    /// an error.
     fn complete(
         &self,
         mut answer: NodeResponse,

@@ -48,7 +48,7 @@ use crate::versions::request_timer::RequestTimer;
 
 #[derive(Debug, Clone)]
 pub struct InferenceConfig {
-    /// Most requests that may wait for a version whose settings have no limit.
+    /// Maximum number of requests that may wait for a version whose settings have no limit.
     pub max_queue: usize,
     /// Limit on the time that a queue may take, for versions whose settings have no limit.
     pub max_queue_time: QueueTime,
@@ -66,7 +66,7 @@ pub struct InferenceConfig {
     pub decision_records: RecordLimits,
     /// A version that has answered no request for this long is probed.
     pub health_probe_interval: Duration,
-    /// Most bytes for the contents of all requests inside this node.
+    /// Maximum number of bytes for the contents of all requests inside this node.
     pub max_request_bytes_in_flight: u64,
     pub model_memory: crate::placement::memory_budget::MemoryBudget,
     pub shadow: ShadowLimits,
@@ -74,26 +74,25 @@ pub struct InferenceConfig {
     pub spans: Option<SpanQueue>,
 }
 
-/// An answer that is not encoded yet.
+/// A response that is not encoded yet.
 #[derive(Default)]
 pub struct Prediction {
     /// Does not contain the parameters in `decided`.
     pub response: ModelInferResponse,
-    /// The response of a remote service, which takes the place of `response`.
+    /// The response of a remote service, which replaces `response`.
     pub reply: Option<Box<RawReply>>,
     /// Parameters about the decision; `None` if the request asked for none.
     pub decided: Option<DecisionParameters>,
     /// `None` if the request is not ranked.
     pub list: Option<Arc<ServedList>>,
-    /// To be closed when it is clear that the caller can be answered; `None` if a peer has counted the
-    /// request.
+    /// The request's timer. Close it once the response can be sent. `None` if a peer has counted the request.
     pub account: Option<RequestTimer>,
     /// Copies for shadows, to be dropped when the encoder is done.
     pub copies: Option<Copies>,
 }
 
 impl Prediction {
-    /// The answer with its parameters, for callers with their own encoding.
+    /// The response with its parameters, for callers with their own encoding.
     pub fn into_response(self) -> ModelInferResponse {
         let mut response = self.response;
         if let Some(decided) = &self.decided {
@@ -143,9 +142,9 @@ pub(crate) struct InferenceInner {
 }
 
 impl Inference {
-    /// Returns a prediction from this node or a peer, with the account of its time still open. Dropping the
-    /// future removes the request from the queue, here or at the peer. The request is boxed, because
-    /// otherwise each future on its way would reserve space for it.
+    /// Returns a prediction from this node or a peer, with its timer still running. Dropping the future
+    /// removes the request from the queue, here or at the peer. The request is boxed, because otherwise each
+    /// future on its way would reserve space for it.
     pub fn predict<'a>(
         &'a self,
         request: Box<ModelInferRequest>,

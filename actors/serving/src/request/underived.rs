@@ -1,5 +1,5 @@
-//! Counts the relayed requests and replies that their tensors do not hold whole, and remembers the recent ones for
-//! `status`.
+//! Counts the relayed requests and replies that cannot be fully converted to tensors, and remembers the recent
+//! ones for `status`.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

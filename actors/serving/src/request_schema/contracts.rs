@@ -1,4 +1,4 @@
-//! Lets a version with the contract of a service take that service's requests.
+//! Adapts requests in a remote service's format for a version that has inherited the service's contract.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use starling_tensors::names::letters;
 
 use super::{DeclaredFields, RequestSchema, Role};
 
-/// Most missing values that are added to a request.
+/// Maximum number of missing values that are added to a request.
 const FILLED_MAX: usize = 1 << 22;
 
 /// The changes that the requests of a service need for one version.
@@ -31,7 +31,7 @@ pub struct Adapter {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Binding {
     pub service_name: String,
-    /// It may be a matrix with named columns.
+    /// This input may be a matrix with named columns.
     pub input: TensorSpec,
 }
 

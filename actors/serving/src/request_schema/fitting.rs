@@ -1,4 +1,4 @@
-//! Gives each version the inputs that it knows.
+//! Adapts a request's inputs to the signature of one version.
 
 use std::collections::{HashMap, HashSet};
 
@@ -12,8 +12,8 @@ use starling_proto::inference::model_infer_request::InferInputTensor;
 use super::RequestSchema;
 
 impl RequestSchema {
-    /// Gives each tensor the name of the field that it means. If the request has that field already, another
-    /// version's spelling stays.
+    /// Renames each tensor to its matching field. If the request has that field already, another version's
+    /// spelling stays.
     pub(crate) fn correct_names(&self, request: &mut ModelInferRequest) {
         for place in 0..request.inputs.len() {
             let name = &request.inputs[place].name;

@@ -49,7 +49,8 @@ pub struct RequestField {
     /// As in a signature, so usually with the axis of the rows. `[-1]` if no version takes the field.
     pub shape: Vec<i64>,
     pub presence: Presence,
-    /// False for an input that only versions without traffic or copies take, and for fields that are no inputs.
+    /// False for an input that only versions without traffic or copies take, and for fields that are not
+    /// inputs.
     pub is_used: bool,
     /// The field is named in `passThrough`, and is returned with the response.
     pub is_kept: bool,
@@ -88,8 +89,8 @@ impl RequestField {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RequestSchema {
-    /// The inputs of the main version in its order, those of the other versions, and the fields that are no inputs.
-    /// A matrix with named columns is listed as its columns.
+    /// The inputs of the main version in its order, those of the other versions, and the fields that are not
+    /// inputs. A matrix with named columns is listed as its columns.
     pub fields: Vec<RequestField>,
     /// Matrices that may be sent in place of their columns. Those of versions with traffic come first.
     pub matrices: Vec<NamedMatrix>,
@@ -100,22 +101,24 @@ pub struct RequestSchema {
     /// Whether the main version takes any number of rows.
     pub batchable: bool,
     pub main: MainInputs,
-    /// Only a node's own schema has it.
+    /// Set only in a node's own schema, not in one from the admin API.
     pub ranking: Option<RankRules>,
-    /// Whether a `Remote` names the model, so that bodies travel beside their tensors. Only a node's own schema has it.
+    /// Whether a `Remote` names the model, so that bodies are passed together with their tensors. Only a node's own
+    /// schema has it.
     pub has_service: bool,
-    /// Only a node's own schema has it.
+    /// Set only in a node's own schema, not in one from the admin API.
     pub envelope: Option<Arc<Envelope>>,
-    /// Only a node's own schema has them.
+    /// Set only in a node's own schema, not in one from the admin API.
     contracts: BTreeMap<Ordinal, Arc<Contract>>,
     /// One for each version with a contract.
     adapters: BTreeMap<Ordinal, Adapter>,
     by_name: HashMap<String, usize>,
     /// Has an empty name for each field that only idle versions take, so that a push does not change what a name means.
     similar: NameIndex,
-    /// The same for the inputs of the main version and the declared fields, which have the first claim on a name.
+    /// The same for the inputs of the main version and the declared fields, which take precedence when names are
+    /// matched.
     of_main: NameIndex,
-    /// Whether the name of some field means another one, by that claim.
+    /// Whether that precedence makes some field's name match another field.
     has_rival_spellings: bool,
     /// For an input that other versions spell differently, the indexes of those fields.
     spellings: HashMap<usize, Vec<usize>>,
@@ -132,14 +135,14 @@ pub struct RequestSchema {
     versions_differ: bool,
 }
 
-/// The part that a version has in a model's traffic, from the least to the greatest.
+/// The role of a version in a model's traffic, from least to most important.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Role {
     Idle,
     Shadow,
-    /// Only a rule sends it requests.
+    /// Only a rule sends requests to the version.
     ByRule,
-    /// It is in the traffic split or in the rollout.
+    /// The version is in the traffic split or in the rollout.
     Routed,
     Main,
 }
@@ -288,7 +291,7 @@ impl RequestSchema {
     fn declare(&mut self, declared: DeclaredFields) {
         declared.lookups.iter().for_each(|lookup| self.declare_lookup(lookup));
         for name in declared.kept {
-            // A matrix is listed as its columns, so they are kept in its place.
+            // A matrix is listed as its columns, so they are kept instead.
             let matrices = self.matrices.iter().filter(|matrix| matrix.input.name == name);
             let columns: Vec<String> = matrices.flat_map(|matrix| matrix.columns.clone()).collect();
             for name in if columns.is_empty() { vec![name] } else { columns } {
@@ -348,7 +351,7 @@ impl RequestSchema {
         &mut self.fields[place]
     }
 
-    /// Computes the answers that every request needs.
+    /// Precomputes the indexes and flags that every request needs.
     fn index(&mut self) {
         let is_in_use = |field: &RequestField| field.is_used || field.is_kept || field.is_lookup_key;
         self.similar =
@@ -370,8 +373,8 @@ impl RequestSchema {
         self.by_name.get(name).copied()
     }
 
-    /// Index of the field that a name in a request means. Its spelling may differ in case and punctuation. The main
-    /// version has the first claim, so that no push changes how its callers are read.
+    /// Index of the field that a name in a request matches. Its spelling may differ in case and punctuation. The
+    /// main version takes precedence, so that no push changes how its callers are read.
     pub fn meant_by(&self, name: &str) -> Option<usize> {
         let exact = self.position(name);
         if name.is_empty() || exact.is_some_and(|place| place < self.main.field_count) {

@@ -32,8 +32,8 @@ impl ServedList {
     }
 }
 
-/// Tells the tensors with a row for each item from those of the whole request, by their declared shapes. Lengths in the
-/// request decide nothing, because a user's vector can be as long as the list.
+/// Distinguishes the tensors with a row for each item from those of the whole request, by their declared shapes.
+/// Lengths in the request decide nothing, because a user's vector can be as long as the list.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum ItemAxis {
     /// The version takes batches.

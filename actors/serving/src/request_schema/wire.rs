@@ -39,7 +39,7 @@ impl RequestSchema {
             Some(NamedMatrix { input, columns: matrix.columns, is_renamed: matrix.renamed })
         };
         let fields: Vec<RequestField> = wire.fields.into_iter().filter_map(field_from_wire).collect();
-        // An earlier release does not tell the main version's inputs from the others.
+        // An earlier release does not distinguish the main version's inputs from the others.
         let all = || Main { field_count: fields.len() as u64, ..Main::default() };
         let Main { field_count, matrix: main_matrix, has_column_names, unnamed } =
             wire.main.unwrap_or_else(all);

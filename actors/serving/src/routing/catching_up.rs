@@ -9,13 +9,13 @@ use tokio::sync::watch;
 
 use super::routing_feed::RoutingFeed;
 
-/// Limits the delay if a leader dies while it is asked.
+/// Limits the delay if a leader dies while it is queried.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 /// If a leader dies, the entry that it named may never arrive. After this time the next leader is asked.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// Ends once and for all. A node that later loses its quorum continues with the state that it has.
+/// Catching up ends permanently. A node that later loses its quorum continues with the state that it has.
 #[derive(Debug, Default)]
 pub struct CatchingUp {
     over: watch::Sender<bool>,

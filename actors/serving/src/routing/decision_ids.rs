@@ -41,8 +41,8 @@ impl DecisionIds {
 }
 
 impl DecisionSerial {
-    /// Replaces the routing key of a request that has none. Every such request is drawn independently, and
-    /// the draw can be repeated from the decision id alone.
+    /// Replaces the routing key of a request that has none. Every such request is assigned independently, and
+    /// the assignment can be repeated from the decision id alone.
     pub fn as_key(&self) -> [u8; 20] {
         let mut key = [0; 20];
         key[..8].copy_from_slice(&self.node.get().to_le_bytes());

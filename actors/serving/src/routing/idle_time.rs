@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use starling_domain::{Model, Ordinal, Phase, State, Version};
 
-/// Most versions of one model that are loaded without being in its route.
+/// Maximum number of versions of one model that are loaded without being in its route.
 pub const VERSIONS_KEPT_WARM_MAX: usize = 8;
 
 /// The idle time of an outdated version, if its model has none.

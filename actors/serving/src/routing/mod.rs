@@ -1,4 +1,4 @@
-//! Chooses the version for a request: the routing table, made from the log, and a pure function of it.
+//! Chooses the version for a request, as a pure function of a routing table that is built from the Raft log.
 
 pub(crate) mod catching_up;
 pub mod decision_ids;

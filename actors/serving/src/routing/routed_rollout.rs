@@ -1,4 +1,4 @@
-//! A rollout that owns a route, prepared for requests: the enrolment, the salts for drawing arms, and the
+//! A rollout that owns a route, prepared for requests: the enrollment, the salts for assigning arms, and the
 //! names of the arms. Pure.
 
 use std::collections::BTreeMap;
@@ -19,12 +19,12 @@ pub struct RoutedRollout {
     pub started_at: LogIndex,
     /// Whether the stable version answers when another one fails.
     pub retries_on_stable: bool,
-    /// Whether it answers while a feature store fails that only another version needs. In an A/B test or a bandit its
-    /// rewards would count for that version's arm.
+    /// Whether the stable version serves requests while a feature store fails that only another version needs. In an
+    /// A/B test or a bandit its rewards would count for that version's arm.
     pub answers_in_outage: bool,
     /// Whether a gate compares the latencies of versions that share the traffic now.
     pub compares_latency: bool,
-    /// The version for requests that take no part.
+    /// The version for requests that are not enrolled.
     pub stable: Arc<RoutedVersion>,
     /// Share of the traffic that takes part, not counting requests decided by a rule or a pinned version.
     pub enrolment: PartsPerMillion,
@@ -38,7 +38,7 @@ pub struct RoutedRollout {
     arm_names: BTreeMap<Ordinal, String>,
 }
 
-/// Salt for the draws of one run of a rollout for one purpose.
+/// Salt for the hashes of one run of a rollout for one purpose.
 fn salt(purpose: DrawPurpose, rollout: &Rollout) -> Vec<u8> {
     [&[purpose.letter()][..], rollout.salt().as_bytes()].concat()
 }

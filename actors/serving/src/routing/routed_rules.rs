@@ -1,5 +1,5 @@
 //! The rules and shadows of a route, prepared for requests: conditions compiled, versions looked up, portions
-//! drawn by hash. Pure.
+//! sampled by hash. Pure.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use super::routing_table::RoutedVersion;
 use super::rule_matching::{Attributes, Conditions};
 use crate::routing::decision_ids::DecisionSerial;
 
-/// A share of the requests that match the conditions, drawn by hash.
+/// A share of the requests that match the conditions, sampled by hash.
 #[derive(Debug)]
 struct Portion {
     salt: Vec<u8>,
@@ -30,8 +30,8 @@ impl Portion {
     }
 }
 
-/// Salt for drawing the portion of a rule. It depends on the rule's name and not on its position, so moving a
-/// rule changes no draws.
+/// Salt for sampling the portion of a rule. It depends on the rule's name and not on its position, so moving
+/// a rule changes no assignments.
 pub fn rule_salt(model_id: u64, rule: &RuleName) -> Vec<u8> {
     salt(b'r', model_id, rule.as_str().as_bytes())
 }
@@ -91,7 +91,7 @@ pub struct RoutedShadow {
     pub version: Arc<RoutedVersion>,
     /// Share of the requests that match the conditions.
     pub portion: PartsPerMillion,
-    /// Definition of agreement between two answers.
+    /// Definition of agreement between two responses.
     pub comparison: Comparison,
     /// A rollout evaluates the copies.
     of_rollout: bool,
@@ -118,9 +118,9 @@ impl RoutedShadow {
         }
     }
 
-    /// Whether the shadow gets a copy of a request. This is drawn for each decision, so that the portion is a
-    /// share of the requests, whatever their keys. The candidate of a rollout is compared only with versions
-    /// drawn by weight, not with versions that a client asked for.
+    /// Whether the shadow gets a copy of a request. This is sampled for each decision, so that the portion is
+    /// a share of the requests, whatever their keys. The candidate of a rollout is compared only with
+    /// versions chosen by weight, not with versions that a client asked for.
     pub fn picks(&self, attributes: Attributes<'_>, decision: &Decision) -> bool {
         let Decision { node, boot, sequence, .. } = *decision;
         (!self.of_rollout || decision.arm.is_some())

@@ -35,11 +35,11 @@ pub struct Routed {
     /// Explains the choice.
     pub decision: Decision,
     /// Probability of this choice for a random key, given the attributes of the request. It is 1 if the
-    /// version was pinned or chosen by a rule. In a rollout it includes the probability of the enrolment.
+    /// version was pinned or chosen by a rule. In a rollout it includes the probability of the enrollment.
     pub propensity: f64,
     /// The key decided, so the same key gets the same version again.
     pub sticky: bool,
-    /// The model has a fence and this node is cut off from the cluster, so the weights may have changed.
+    /// The model has a fence and this node is partitioned from the cluster, so the weights may have changed.
     pub cut_off: bool,
     /// The request is answered among other rows of a stream, so its time is left out of gates on latency.
     pub is_crowded: bool,
@@ -105,21 +105,21 @@ pub fn route(
 }
 
 impl Routed {
-    /// The rollout that drew the version; `None` if a pinned version or a rule decided.
+    /// The rollout that assigned the version; `None` if a pinned version or a rule decided.
     pub fn rollout(&self) -> Option<&Arc<RoutedRollout>> {
         let drawn = self.decision.arm.is_some() || self.decision.enrolment.is_some();
         if drawn { self.model.rollout.as_ref() } else { None }
     }
 
-    /// If a rollout drew the version, adds the version and the time to the decision's id.
+    /// If a rollout assigned the version, adds the version and the time to the decision's id.
     pub fn record_draw(&mut self, at: impl FnOnce() -> LogTime) {
         if self.decision.arm.is_some() && self.model.rollout.is_some() {
             self.decision.drawn = Some(Drawn::new(self.version.id.ordinal, at()));
         }
     }
 
-    /// Redirects the request to `version`, because this node is cut off from the cluster or a store. The decision then
-    /// contains no draw.
+    /// Redirects the request to `version`, because this node cannot reach the cluster or a store. The decision then
+    /// contains no random assignment.
     pub fn sent_to(self, version: Arc<RoutedVersion>) -> Self {
         let decision = Decision { rule: None, enrolment: None, arm: None, drawn: None, ..self.decision };
         Self { version, decision, propensity: 1.0, sticky: false, cut_off: true, ..self }
@@ -168,7 +168,7 @@ fn find_ready_version<'a>(
         Phase::Registered => Err(InferError::Unavailable(format!(
             "version '{label}' of model '{name}' is not ready: it is being loaded; try again, or watch `starling get versions {name}`"
         ))),
-        // The reason may have what the model printed.
+        // The reason may contain the model's output.
         Phase::Failed(_) => Err(InferError::Unavailable(format!(
             "version '{label}' of model '{name}' is not ready: it could not be loaded; `starling get versions {name}` shows the reason"
         ))),
@@ -185,7 +185,7 @@ fn no_route(model: &RoutedModel) -> InferError {
     ))
 }
 
-/// The decision for a request before any draw.
+/// The decision for a request before any random assignment.
 fn decision_of(model: &RoutedModel, ticket: DecisionSerial) -> Decision {
     Decision {
         node: ticket.node,

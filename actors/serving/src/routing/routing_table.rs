@@ -26,8 +26,8 @@ pub struct VersionId {
     pub ordinal: Ordinal,
 }
 
-/// Purpose of a draw. Each purpose has its own salt, so that taking part in an experiment is independent of
-/// the arm.
+/// Purpose of a hash-based assignment. Each purpose has its own salt, so that taking part in an experiment is
+/// independent of the arm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DrawPurpose {
     /// Choice of the version that answers.
@@ -46,8 +46,8 @@ impl DrawPurpose {
     }
 }
 
-/// Salt for the draws of one model for one purpose. It is the same on every node and at every epoch, unless a
-/// rollout owns the route.
+/// Salt for the hashes of one model for one purpose. It is the same on every node and at every epoch, unless
+/// a rollout owns the route.
 pub fn salt(purpose: DrawPurpose, model_id: u64) -> [u8; 9] {
     let mut salt = [0; 9];
     salt[0] = purpose.letter();
@@ -70,7 +70,7 @@ pub struct RoutedVersion {
     pub propensity: f64,
     /// Whether the model has an idle time, so that the requests for its versions are tracked.
     pub has_idle_time: bool,
-    /// Whether the version is ready and may be unloaded, so that a request has it loaded again.
+    /// Whether the version is ready and may be unloaded, so that a request reloads it.
     pub loads_on_demand: bool,
     /// The schema of the whole model, which knows the fields of its other versions.
     pub schema: Arc<RequestSchema>,
@@ -96,9 +96,9 @@ pub struct RoutedModel {
     pub route: Option<Arc<Route>>,
     /// The rollout that owns the route, if any.
     pub rollout: Option<Arc<RoutedRollout>>,
-    /// `None` if the route is valid even while this node is cut off from the cluster.
+    /// `None` if the route is valid even while this node is partitioned from the cluster.
     pub fence: Option<RoutedFence>,
-    /// Salt for drawing the arm, from the rollout or else from the model.
+    /// Salt for assigning the arm, from the rollout or else from the model.
     pub arm_salt: Vec<u8>,
     /// In the order in which they are tried.
     pub rules: Vec<RoutedRule>,
@@ -308,7 +308,7 @@ pub struct RoutingTable {
     fenced: Vec<Arc<RoutedModel>>,
     /// Validity of the table for fenced models.
     pub lease: Lease,
-    /// Every node supports decision ids that contain the drawn version.
+    /// Every node supports decision ids that contain the assigned version.
     pub ids_include_draw: bool,
 }
 

@@ -44,13 +44,13 @@ pub struct ReceivePermit {
 }
 
 impl AdmissionPermit {
-    /// Reserves memory for the body that travels beside the tensors, if there is one.
+    /// Reserves memory for the body that is passed together with the tensors, if there is one.
     pub(crate) fn add_body(&mut self, facts: &starling_proto::peer::RunFacts) -> Result<(), InferError> {
         facts.body.as_ref().map_or(Ok(()), |body| self.grow(body.bytes.len() as u64))
     }
 
-    /// Reserves memory for values that are added to the request. If they do not fit beside the other requests, fails
-    /// and releases the reservation.
+    /// Reserves memory for values that are added to the request. If they do not fit next to the other requests,
+    /// fails and releases the reservation.
     pub(crate) fn grow(&mut self, bytes: u64) -> Result<(), InferError> {
         let admission = &self.admission;
         let before = std::mem::take(&mut self.bytes);
@@ -63,7 +63,7 @@ impl AdmissionPermit {
 }
 
 impl ReceivePermit {
-    /// Reserves `bytes` in place of the bytes reserved before. If they do not fit beside the other requests,
+    /// Reserves `bytes` in place of the bytes reserved before. If they do not fit next to the other requests,
     /// fails and releases the reservation. A request that is alone always fits.
     pub fn keep(&mut self, bytes: u64) -> Result<(), InferError> {
         let admission = &self.admission;
@@ -184,8 +184,8 @@ impl Drop for AdmissionPermit {
     }
 }
 
-/// Size of the tensors and of the id, which is kept until the answer repeats it. Names and parameters are not
-/// counted.
+/// Size of the tensors and of the id, which is kept until the response repeats it. Names and parameters are
+/// not counted.
 pub(crate) fn content_bytes(request: &ModelInferRequest) -> u64 {
     let raw: usize = request.raw_input_contents.iter().map(bytes::Bytes::len).sum();
     let typed = request.inputs.iter().filter_map(|input| input.contents.as_ref()).map(typed_bytes);

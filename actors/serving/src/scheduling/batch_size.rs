@@ -15,13 +15,14 @@ pub(crate) const SHORT_RUN: Duration = Duration::from_millis(2);
 const LONG_RUN_ROW_COST_MAX: f64 = 1.2;
 /// Among short runs, a row may cost this many times the cheapest row.
 const SHORT_RUN_ROW_COST_MAX: f64 = 1.1;
-/// Doubling a batch is worthwhile if it makes a row cheaper by a tenth.
+/// Doubling a batch is worthwhile if it makes a row cheaper by 10%.
 const WORTH_DOUBLING: f64 = 0.9;
-/// After this many fruitless sizes in a row, measuring stops. A single one may have been disturbed.
+/// After this many consecutive sizes without improvement, measuring stops. A single one may have been
+/// disturbed.
 const FRUITLESS_SIZES_MAX: usize = 2;
 /// Rows per run for models that fail on generated rows or are too slow to measure.
 const UNMEASURED_ROWS: usize = 8;
-/// Up to this many measured sizes (1, 2 and 4 rows) say nothing about larger ones.
+/// Up to this many measured sizes (1, 2 and 4 rows) are too few to predict larger ones.
 const SIZES_THAT_TELL_LITTLE: usize = 3;
 
 /// Measured times of runs of 1, 2, 4, … rows.

@@ -1,11 +1,11 @@
-//! Decides whether one more request may wait, by limiting the time that a queue takes. Pure: the caller
-//! passes the time and the estimated wait.
+//! Load shedding: decides whether one more request may be queued, by limiting the time that a queue takes.
+//! Pure: the caller passes the time and the estimated wait.
 //!
 //! A short burst is worth queueing. A permanent queue only makes every request late. So the limit is wide
 //! until it is reached, which shows an overload, and narrow from then on until refusals have nearly ceased.
 //! The narrow limit still keeps every instance busy, so no throughput is lost.
 //!
-//! The queue of a fast model grows beyond a burst whenever its core was held up for a moment, by the host or
+//! The queue of a fast model grows beyond a burst whenever its core was stalled for a moment, by the host or
 //! by the loading of a version. The model catches up by itself, and gets the time for it.
 
 use std::time::{Duration, Instant};
@@ -16,8 +16,8 @@ use super::wait_estimator::{Parallelism, shared_time};
 /// requests arrive unevenly.
 const STANDING_REQUESTS: u32 = 10;
 /// Without an overload, this many requests may wait. Fast models allow more, enough for a closed loop with
-/// the number of callers that people usually try first. Slow models allow no more than occasionally wait for
-/// a model that is busy 90 % of the time.
+/// the number of callers that users usually try first. Slow models allow no more than occasionally wait for a
+/// model that is busy 90 % of the time.
 const BURST_REQUESTS: u32 = 36;
 const BURST_REQUESTS_OF_FAST: u32 = 64;
 const FAST_BURST_MAX: Duration = Duration::from_millis(250);
@@ -25,7 +25,7 @@ const FAST_BURST_MAX: Duration = Duration::from_millis(250);
 /// scheduler.
 const STANDING_MIN: Duration = Duration::from_millis(20);
 const BURST_MIN: Duration = Duration::from_millis(50);
-/// Longest time that a queue may need after its cores were held up, and for how long it may exceed the limit
+/// Longest time that a queue may need after its cores were stalled, and for how long it may exceed the limit
 /// for a burst.
 const BEHIND_MAX: Duration = Duration::from_millis(250);
 const BEHIND_FOR_MAX: Duration = Duration::from_secs(1);

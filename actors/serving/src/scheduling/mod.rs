@@ -1,5 +1,4 @@
-//! Decides when a request runs on this node, and with which others: queues, batches and the lanes of the
-//! cores.
+//! Request scheduling on this node: queues, batching, and the local instances of the cores.
 
 pub mod admission;
 pub(super) mod batch_size;

@@ -36,7 +36,7 @@ const OLDEST_FIRST_EVERY: u64 = 16;
 
 /// Class of copies, less urgent than every class that a version may have.
 pub(crate) const COPY_CLASS: u32 = u32::MAX;
-/// Most copies that may wait in the queue of a version.
+/// Maximum number of copies that may wait in the queue of a version.
 const COPIES_WAITING_MAX: usize = 256;
 
 /// A request on its way into the queue.
@@ -60,8 +60,8 @@ pub(crate) enum ArrivalKind {
     Part,
     /// A request from this node that tests whether the queue works. Always accepted and not counted.
     Probe,
-    /// A copy for a shadow, whose answer no caller waits for. Accepted only while no request waits, never run
-    /// together with one, and not counted.
+    /// A copy for a shadow, whose response no caller waits for. Accepted only while no request waits, never
+    /// run together with one, and not counted.
     Copy,
 }
 
@@ -77,7 +77,7 @@ pub(crate) struct QueuedRequest {
     id: u64,
     pub request: Arc<CheckedRequest>,
     pub reply: oneshot::Sender<Result<TimedResponse, InferError>>,
-    /// The core that waits for the answer, if it is one.
+    /// The core that waits for the response, if it is one.
     pub home: Option<usize>,
     /// Time that checking the request took.
     pub check: Duration,
@@ -114,7 +114,7 @@ impl Batchable for QueuedRequest {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BatchLimits {
     pub max_rows: usize,
-    /// Most bytes of requests that run together; `None` if only their rows count.
+    /// Maximum number of bytes of requests that run together; `None` if only their rows count.
     pub max_bytes: Option<usize>,
     /// Longest time that the first request may wait for others; zero if it does not wait.
     pub max_delay: Duration,
@@ -132,7 +132,7 @@ pub(crate) struct QueueRules {
 /// Queue limits for versions whose settings have none.
 #[derive(Debug, Clone, Copy)]
 pub struct QueueDefaults {
-    /// Most requests that may wait.
+    /// Maximum number of requests that may wait.
     pub max_requests: usize,
     /// Limit on the time that the queue may take.
     pub max_time: QueueTime,
@@ -194,23 +194,23 @@ enum Open {
 
 pub(crate) enum TakeResult {
     Batch(Vec<QueuedRequest>),
-    /// No request has come in time.
+    /// No request arrived before the timeout.
     Nothing,
     /// The caller is stopped, or the queue is drained.
     End,
 }
 
-/// Place of a request that was queued, and how it gets an instance.
+/// Position of a request that was queued, and how it gets an instance.
 struct Queued {
     place: (u32, u64),
     limits: TimeLimits,
     call: Wakeup,
-    /// No thread waits for work, so the call goes to a parked instance.
+    /// No thread waits for work, so a parked instance must be woken.
     needs_thread: bool,
 }
 
-/// A request's position in the queue and the channel for its answer. Dropping the ticket removes the request,
-/// unless an instance has already taken it.
+/// A request's position in the queue and the channel for its response. Dropping the ticket removes the
+/// request, unless an instance has already taken it.
 pub(crate) struct Ticket<'a> {
     queue: &'a RequestQueue,
     queued: Queued,
@@ -253,12 +253,13 @@ impl RequestQueue {
         self
     }
 
-    /// For instances that only wait: a request does not first give a busy one the time to become free.
+    /// For I/O-bound instances: a request wakes an idle instance at once, instead of first waiting for a busy
+    /// one.
     pub(crate) fn waking_at_once(self, wakes_at_once: bool) -> Self {
         Self { wakes_at_once, ..self }
     }
 
-    /// Waits for the answer to a checked request. Refuses like `enter`. Calls an instance only after the
+    /// Waits for the response to a checked request. Refuses like `enter`. Wakes an instance only after the
     /// other requests that have arrived on this core are queued, or it would run with the first one alone.
     pub(crate) async fn answer(&self, arrival: &Arrival) -> Result<TimedResponse, InferError> {
         let mut ticket = self.enter(arrival)?;
@@ -282,8 +283,8 @@ impl RequestQueue {
         ticket.wait().await
     }
 
-    /// Queues a checked request, whose answer goes to the ticket. Refuses it at once if it exceeds a limit or
-    /// could not be answered in time at the current pace. Wakes no instance.
+    /// Queues a checked request, whose response goes to the ticket. Refuses it at once if it exceeds a limit
+    /// or could not be answered in time at the current pace. Wakes no instance.
     pub(crate) fn enter(&self, arrival: &Arrival) -> Result<Ticket<'_>, InferError> {
         let (reply, answer) = oneshot::channel();
         let queued = self.push(arrival, reply)?;
@@ -438,7 +439,7 @@ impl RequestQueue {
             }
             let batch = self.take_live(&mut state, limits);
             if !batch.is_empty() {
-                // The requests that are left may have called this thread too.
+                // The requests that are left may have woken this thread too.
                 parking::wake_one_if_needed(state);
                 return TakeResult::Batch(batch);
             }
@@ -628,7 +629,7 @@ fn refuse_all(jobs: Vec<QueuedRequest>, reason: &str) {
 }
 
 impl Ticket<'_> {
-    /// Waits for the answer. A request whose time runs out while it waits is not run. If it is already
+    /// Waits for the response. A request whose time runs out while it waits is not run. If it is already
     /// running, it is answered when its run ends.
     pub(crate) async fn wait(mut self) -> Result<TimedResponse, InferError> {
         if let Some(start_by) = self.queued.limits.start_by() {
@@ -643,7 +644,7 @@ impl Ticket<'_> {
         self.take(received)
     }
 
-    /// Returns the answer if it arrives by `time`.
+    /// Returns the response if it arrives by `time`.
     async fn answer_by(&mut self, time: Instant) -> Option<Result<TimedResponse, InferError>> {
         let received = tokio::time::timeout_at(time.into(), &mut self.answer).await.ok()?;
         Some(self.take(received))
@@ -657,7 +658,7 @@ impl Ticket<'_> {
         received.unwrap_or_else(|_| Err(self.queue.lost()))
     }
 
-    /// Returns the answer if it has already arrived.
+    /// Returns the response if it has already arrived.
     pub(crate) fn try_answer(&mut self) -> Option<Result<TimedResponse, InferError>> {
         let answer = match self.answer.try_recv() {
             Ok(answer) => answer,

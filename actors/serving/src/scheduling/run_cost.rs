@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-/// Most rows per run.
+/// Maximum number of rows per run.
 pub const MAX_BATCH_MAX: u32 = 65_536;
 /// The rows of a run may take this many times its fixed cost. Longer runs would save at most 3%.
 const FIXED_COSTS_MAX: f64 = 32.0;
@@ -14,7 +14,7 @@ const ROWS_TIME_MAX: Duration = Duration::from_millis(200);
 const RUN_TIME_SHARE_MAX: f64 = 0.125;
 /// The cost of a row is trusted for runs up to this many times the largest one so far.
 const GROWTH_MAX: usize = 16;
-/// Weight of the earlier runs beside a new one.
+/// Weight of the earlier runs relative to a new one.
 const KEPT: f64 = 0.75;
 
 /// The runs that a measured time applies to.

@@ -10,10 +10,10 @@ use starling_timing::as_nanos as nanos;
 const SIZES: usize = 17;
 /// Weight of the newest run in the mean time of its size, as a shift: 1/8.
 const MEAN_SHIFT: u32 = 3;
-/// A run counts for at most this many times the mean. A run that the machine held up says nothing about the
+/// A run counts for at most this many times the mean. A run that the machine stalled does not predict the
 /// next one, and must not cause refusals.
 const COUNTED_MEANS_MAX: u64 = 4;
-/// Most runs in progress that are remembered, whatever the number of instances.
+/// Maximum number of runs in progress that are remembered, whatever the number of instances.
 const PRESENT_RUNS_MAX: usize = 256;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,7 +78,7 @@ impl WaitEstimator {
         }
     }
 
-    /// Records the end of a run whose time says nothing about others.
+    /// Records the end of a run whose time is not representative.
     pub(crate) fn end_unmeasured(&mut self) {
         self.due.pop_front();
     }

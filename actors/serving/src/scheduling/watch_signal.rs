@@ -1,14 +1,15 @@
-//! Tracks whether a task watches something that requests use, such as the lanes or the health of a version.
-//! It is watched only while it is in use, so that a node with thousands of models and no requests can sleep.
+//! Tracks whether a task watches something that requests use, such as the local instances or the health of a
+//! version. It is watched only while it is in use, so that a node with thousands of models and no requests
+//! can sleep.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU8, Ordering::SeqCst};
 
 /// No task watches.
 const NONE: u8 = 0;
-/// A task watches, and no request has arrived since its last look.
+/// A task watches, and no request has arrived since its last check.
 const LOOKED: u8 = 1;
-/// A task watches, and a request has arrived since its last look.
+/// A task watches, and a request has arrived since its last check.
 const ASKED: u8 = 2;
 
 /// Shared by the requests and the task that watches.
@@ -19,8 +20,8 @@ pub(crate) struct WatchSignal {
 }
 
 impl WatchSignal {
-    /// Sets the callback for a request that finds no task watching. It must soon lead to a look. Only the first
-    /// callback is kept.
+    /// Sets the callback for a request that finds no task watching. It must soon lead to a check. Only the
+    /// first callback is kept.
     pub(crate) fn on_use(&self, call: impl Fn() + Send + Sync + 'static) {
         let _ = self.call.set(Box::new(call));
     }
@@ -34,8 +35,8 @@ impl WatchSignal {
         }
     }
 
-    /// Called after each look. Returns whether another one is needed; if not, the next request calls the
-    /// callback. `busy` means that requests are still inside, however long ago they came.
+    /// Called after each check. Returns whether another one is needed; if not, the next request calls the
+    /// callback. `busy` means that requests are still inside, however long ago they arrived.
     pub(crate) fn needs_check(&self, busy: bool) -> bool {
         let asked = self.state.swap(LOOKED, SeqCst) == ASKED;
         asked || busy || self.state.compare_exchange(LOOKED, NONE, SeqCst, SeqCst).is_err()

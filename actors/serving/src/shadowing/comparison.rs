@@ -1,4 +1,4 @@
-//! Compares the answer of a shadow with the live one, output by output. Pure.
+//! Compares the response of a shadow with the live one, output by output. Pure.
 //!
 //! Outputs agree only if they have the same type and shape, and satisfy their rule:
 //!
@@ -44,24 +44,24 @@ pub struct OutputVerdict {
 
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum OutputMismatch {
-    /// The shadow's answer lacks the output.
+    /// The shadow's response lacks the output.
     #[error("the shadow does not give it")]
     Missing,
-    /// The live answer lacks the output.
+    /// The live response lacks the output.
     #[error("only the shadow gives it")]
     Extra,
     #[error("the type is {live} live and {shadow} in the shadow")]
     Type {
-        /// Name of the type in the live answer.
+        /// Name of the type in the live response.
         live: String,
-        /// Name of the type in the shadow's answer.
+        /// Name of the type in the shadow's response.
         shadow: String,
     },
     #[error("the shape is {live:?} live and {shadow:?} in the shadow")]
     Shape {
-        /// Shape in the live answer.
+        /// Shape in the live response.
         live: Vec<i64>,
-        /// Shape in the shadow's answer.
+        /// Shape in the shadow's response.
         shadow: Vec<i64>,
     },
     /// The contents do not fit their type and shape.
@@ -80,8 +80,8 @@ pub enum OutputMismatch {
     },
 }
 
-/// Returns one verdict for each output of either answer that is not ignored, sorted by name. The answers agree if
-/// every output does.
+/// Returns one verdict for each output of either response that is not ignored, sorted by name. The responses
+/// agree if every output does.
 pub fn compare(
     live: &ModelInferResponse,
     shadow: &ModelInferResponse,

@@ -1,6 +1,6 @@
-//! Runs copies on a separate thread with the lowest priority, so that a core of the data plane never waits
-//! for it. Versions that run on the cores run on this thread instead. All other versions run copies from
-//! their own queue, after every request.
+//! Runs the request copies for shadows on a separate thread with the lowest priority, so that a core of the
+//! data plane never waits for it. Versions that run on the cores run on this thread instead. All other
+//! versions run copies from their own queue, after every request.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -53,7 +53,7 @@ pub(super) struct Copier {
     pub(super) forwarder: Forwarder,
     /// True while requests wait on this node. No copies are made then.
     pub(super) node_is_busy: Arc<AtomicBool>,
-    /// Most copies of one shadow that run at the same time.
+    /// Maximum number of copies of one shadow that run at the same time.
     pub(super) concurrency: usize,
     /// Longest time until a copy is taken up, and again until its run has begun.
     pub(super) deadline: Duration,
@@ -161,7 +161,8 @@ impl Copier {
             return CopyOutcome::Dropped(DropReason::InputMissing);
         };
         if copy.shadow.version.loads_on_demand {
-            // The original request has had the shadow loaded if it was idle, which may not have ended yet.
+            // If the shadow was idle, the original request has triggered its load, which may still be
+            // running.
             let mut view = self.forwarder.board.watch_view();
             let loaded = view.wait_for(|view| !view.is_available_on_demand(&copy.shadow.version));
             let _ = tokio::time::timeout_at(start_by.into(), loaded).await;
@@ -268,8 +269,7 @@ impl Copier {
 }
 
 /// The reason if a copy was dropped through no fault of the version. Copies yield to all other work, so a
-/// copy that was not run says nothing about the version. The outcome of a run does, even if it had to be
-/// ended.
+/// copy that was not run does not count against the version. A run does count, even if it was aborted.
 fn not_its_fault(error: &InferError) -> Option<DropReason> {
     match error {
         InferError::Overloaded { .. } => Some(DropReason::VersionBusy),

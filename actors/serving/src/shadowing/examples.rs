@@ -1,4 +1,4 @@
-//! Requests whose shadow did not agree, kept in memory for people to read. Only the newest examples of each
+//! Requests whose shadow did not agree, kept in memory for users to read. Only the newest examples of each
 //! shadow are kept, with the beginning of each tensor.
 
 use std::collections::{HashMap, VecDeque};
@@ -14,18 +14,18 @@ use starling_tensors::elements::{Elements, show};
 use super::comparison::OutputVerdict;
 use crate::routing::routing_table::{RoutedVersion, VersionId};
 
-/// Most shadows with examples. The one whose last example is the oldest makes room.
+/// Maximum number of shadows with examples. The one whose last example is the oldest is evicted.
 const SHADOWS_MAX: usize = 256;
 /// Minimum time between replacements once a shadow has its maximum number of examples. So a shadow that never
 /// agrees costs little.
 const REPLACE_INTERVAL: Duration = Duration::from_millis(100);
-/// Most tensors of a request or an answer.
+/// Maximum number of tensors of a request or a response.
 const TENSORS_MAX: usize = 8;
-/// Most elements of a tensor.
+/// Maximum number of elements of a tensor.
 const VALUES_MAX: usize = 32;
-/// Most bytes of text for the elements of a tensor.
+/// Maximum number of bytes of text for the elements of a tensor.
 const VALUE_BYTES_MAX: usize = 512;
-/// Most outputs whose difference is kept.
+/// Maximum number of outputs whose difference is kept.
 const DIFFERENCES_MAX: usize = 16;
 const DIMENSIONS_MAX: usize = 16;
 const NAME_BYTES_MAX: usize = 128;
@@ -65,7 +65,7 @@ pub struct ShadowExample {
     pub shadow_outputs: Vec<Excerpt>,
 }
 
-/// A request with both answers and their differences.
+/// A request with both responses and their differences.
 pub(super) struct Disagreement<'a> {
     pub decision: Decision,
     pub request: &'a ModelInferRequest,

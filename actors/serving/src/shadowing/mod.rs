@@ -1,4 +1,4 @@
-//! Shadows: versions that get copies of requests. Their answers are compared with the live ones and never
+//! Shadows: versions that get copies of requests. Their responses are compared with the live ones and never
 //! returned to a caller.
 //!
 //! ```text
@@ -46,11 +46,11 @@ use crate::traffic::shadow_cells::{DropReason, ShadowCell, ShadowRecorder};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShadowLimits {
-    /// Most copies that may wait.
+    /// Maximum number of copies that may wait.
     pub queue_max: usize,
-    /// Most bytes that the waiting copies may hold.
+    /// Maximum number of bytes that the waiting copies may hold.
     pub queue_bytes_max: u64,
-    /// Most copies of one shadow that run at the same time.
+    /// Maximum number of copies of one shadow that run at the same time.
     pub concurrency: usize,
     /// Longest time until a copy is taken up, and again until its run begins.
     pub deadline: Duration,
@@ -124,7 +124,8 @@ impl Shadowing {
     }
 
     /// Saves the parts of a request that its shadows need, before it is answered. `None` if the request has
-    /// no shadows or there is no room for a copy. A version gets no copy of a request that it answers itself.
+    /// no shadows or there is no capacity for a copy. A version gets no copy of a request that it answers
+    /// itself.
     pub(super) fn begin(
         &self,
         request: &ModelInferRequest,

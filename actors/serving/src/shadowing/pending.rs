@@ -1,5 +1,5 @@
 //! A request that will be copied to shadows. It is kept while it is answered, and handed to the copier after
-//! the answer has been encoded.
+//! the response has been encoded.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ use crate::scheduling::admission::content_bytes;
 use crate::traffic::CellKey;
 use crate::traffic::shadow_cells::{DropReason, ShadowCell, ShadowRecorder};
 
-/// A request with its answer.
+/// A request with its response.
 pub(super) struct ShadowedRequest {
     pub(super) request: ModelInferRequest,
     pub(super) answer: ModelInferResponse,
@@ -25,7 +25,7 @@ pub(super) struct ShadowedRequest {
     pub(super) facts: RunFacts,
     /// The version that answered.
     pub(super) version: Arc<RoutedVersion>,
-    /// Time from arrival to answer.
+    /// Time from arrival to response.
     pub(super) latency: Duration,
     pub(super) answered_at: Instant,
     bytes: u64,
@@ -63,8 +63,8 @@ pub(crate) struct PendingCopies {
 }
 
 impl PendingCopies {
-    /// Counts the copies of a request whose answer does not fit the signature. No shadow can give that answer, so they
-    /// disagree, unless the request did not fit either.
+    /// Counts the copies of a request whose response does not fit the signature. No shadow can give that response, so
+    /// they disagree, unless the request did not fit either.
     pub(crate) fn count_as_incomparable(&self, decision: &Decision) {
         for shadow in &self.shadows {
             let key = CellKey { version: shadow.version.id, epoch: decision.epoch.get() };
@@ -76,7 +76,7 @@ impl PendingCopies {
         }
     }
 
-    /// Records the answer that `version` gave after `latency`. If that version is also a shadow, it gets no
+    /// Records the response that `version` gave after `latency`. If that version is also a shadow, it gets no
     /// copy.
     pub(crate) fn answered(
         self: Box<Self>,
@@ -105,11 +105,11 @@ impl PendingCopies {
     }
 }
 
-/// Approximate size of a request and an answer without their tensors.
+/// Approximate size of a request and a response without their tensors.
 const ENVELOPE_BYTES: u64 = 1_024;
 
 /// Copies of an answered request. Dropping them hands them to the copier, so they must be held until the
-/// answer is sent.
+/// response is sent.
 pub struct Copies {
     sink: Arc<CopySink>,
     shadows: Vec<Arc<RoutedShadow>>,

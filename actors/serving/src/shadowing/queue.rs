@@ -1,5 +1,5 @@
 //! The bounded queue of a node's copies. Requests put copies into an inbox, which they lock only briefly. The
-//! copier sorts them into one line per shadow, so that a slow shadow does not delay the others.
+//! copier sorts them into one queue per shadow, so that a slow shadow does not delay the others.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -22,7 +22,7 @@ pub(super) trait QueuedCopy {
 pub(super) struct Inbox<T> {
     max_copies: usize,
     max_bytes: u64,
-    /// Number of copies in the inbox and the lines.
+    /// Number of copies in the inbox and the per-shadow queues.
     copies: AtomicUsize,
     bytes: AtomicU64,
     new: Mutex<Vec<T>>,
@@ -45,7 +45,7 @@ impl<T: QueuedCopy> Inbox<T> {
         }
     }
 
-    /// Whether there is room for one more copy. Checked first, so that no copy is made in vain.
+    /// Whether there is capacity for one more copy. Checked first, so that no copy is made in vain.
     pub(super) fn has_room(&self) -> Result<(), DropReason> {
         if self.copies.load(Relaxed) >= self.max_copies {
             return Err(DropReason::QueueFull);

@@ -26,7 +26,7 @@ use super::stage_traffic::stage_starts;
 use super::{CellKey, Counts, Ledger, TrafficCell};
 use crate::traffic::shadow_cells::ShadowCell;
 
-/// Reports that tell of the same drop disagree about its time by less than this.
+/// Reports that describe the same drop disagree about its time by less than this.
 const SAME_DROP_WITHIN: Duration = Duration::from_secs(2);
 
 /// The newest counts of a member's boot.
@@ -63,7 +63,7 @@ pub struct ClusterTraffic {
 pub(super) struct StaleReport;
 
 impl ClusterTraffic {
-    /// Applies a report without regard to time. Returns false, and changes nothing, if it is no news.
+    /// Applies a report without regard to time. Returns false, and changes nothing, if the report is stale.
     pub fn accept(&mut self, report: &NodeReport) -> bool {
         let update = self.update_for(report, Duration::ZERO);
         update.map(|update| update.inspect(|update| self.apply(update))).is_ok()
@@ -105,8 +105,8 @@ impl ClusterTraffic {
         }))
     }
 
-    /// Requests count from the report before them, so that a node that was cut off causes no spike. Returns `None` if
-    /// they may be older than the windows.
+    /// Requests are dated to the previous report, so that a node that was partitioned causes no spike. Returns `None`
+    /// if they may be older than the windows.
     fn time_of_changes(
         &self,
         report: &NodeReport,
@@ -115,7 +115,7 @@ impl ClusterTraffic {
     ) -> Option<Duration> {
         let ago = |millis| now.saturating_sub(Duration::from_millis(millis));
         if let Some(base) = base {
-            // A copy has not heard of the reports that changed nothing.
+            // A replica does not receive the reports that changed nothing.
             return Some(base.heard_at.max(report.uptime_ms.map_or(now, |_| ago(report.confirmed_ago_ms))));
         }
         let booted = ago(report.uptime_ms?);
@@ -172,13 +172,14 @@ impl ClusterTraffic {
         }
     }
 
-    /// The nodes with a running boot that are no members.
+    /// The nodes with a running boot that are not members.
     pub(super) fn removed_nodes(&self, state: &State) -> Vec<u64> {
         let removed = self.by_node.keys().filter(|node_id| state.members.get(**node_id).is_none());
         removed.map(|node_id| node_id.get()).collect()
     }
 
-    /// Frees what nothing needs any more, unless the state, which has this `index`, is older than the counts.
+    /// Frees counts that are no longer needed, unless the state, which has this `index`, is older than the
+    /// counts.
     pub(super) fn free(&mut self, state: &State, index: u64) {
         if index < self.log_index {
             return;
@@ -206,7 +207,7 @@ impl ClusterTraffic {
         self.all_ledgers().any(|ledgers| *ledgers != Ledgers::default())
     }
 
-    /// The counts that a node has reported, and for which this table had no room.
+    /// The counts that a node has reported, and for which this table had no capacity.
     pub(super) fn dropped(&self) -> DropCounts {
         DropCounts { of_ledgers: self.ended.dropped(), of_tests: self.exposures.dropped() }
     }
@@ -232,7 +233,7 @@ impl ClusterTraffic {
         counts
     }
 
-    /// Requests to versions of one model that were not drawn by weight, for all nodes together.
+    /// Requests to versions of one model that were not assigned by weight, for all nodes together.
     pub fn directed_to(&self, model_id: u64) -> BTreeMap<CellKey, TrafficCell> {
         let mut directed: BTreeMap<CellKey, TrafficCell> = BTreeMap::new();
         for ledgers in self.all_ledgers() {
@@ -278,7 +279,7 @@ impl ClusterTraffic {
 /// Counts of some models, for all nodes together.
 #[derive(Debug, Clone, Default)]
 pub struct ClusterCounts {
-    /// Requests whose version was drawn by weight, by that version.
+    /// Requests whose version was assigned by weight, by that version.
     pub requests: BTreeMap<CellKey, TrafficCell>,
     /// Copies, by the shadow's version.
     pub shadows: BTreeMap<CellKey, ShadowCell>,

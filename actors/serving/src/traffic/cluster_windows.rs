@@ -26,7 +26,7 @@ pub(super) struct ClusterWindows {
 }
 
 impl ClusterWindows {
-    /// Adds the requests that came to a node `at` a time in the past.
+    /// Adds the requests that a node received `at` a time in the past.
     pub(super) fn add(&mut self, node: NodeId, at: Duration, now: Duration, came: &ByVersion) {
         if came.is_empty() {
             return;
@@ -92,7 +92,7 @@ impl ClusterWindows {
         (count, versions.chain(nodes))
     }
 
-    /// Puts back one of [`Self::intervals`].
+    /// Restores one of [`Self::intervals`].
     pub(super) fn restore(&mut self, interval: &Interval) {
         let first = Duration::from_millis(interval.first_ms);
         if interval.nodes.is_empty() {

@@ -1,5 +1,5 @@
-//! Counts the requests that an A/B test has drawn, as finely as their rewards are summed. The test takes the difference
-//! for the requests without a reward.
+//! Counts the requests that an A/B test has assigned, at the same granularity as their rewards. The difference between
+//! the two is the number of requests without a reward.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,7 +9,8 @@ use starling_domain::{Epoch, LogTime, Ordinal};
 
 use crate::sharded::Sharded;
 
-/// Most cells that a thread keeps until they are taken. Requests in further ones are left out, whichever their arm.
+/// Maximum number of cells that a thread keeps until they are taken. Requests in further ones are left out,
+/// whichever their arm.
 const CELLS_MAX: usize = 1 << 17;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -17,13 +18,14 @@ pub struct DrawCell {
     pub model_id: u64,
     pub epoch: Epoch,
     pub arm: Ordinal,
-    /// The time of the draw, rounded down to a second.
+    /// The time of the assignment, rounded down to a second.
     pub at: LogTime,
     pub cluster: u8,
 }
 
 impl DrawCell {
-    /// Depends only on the id, so a reward finds the cell of its request. `None` if no rollout has drawn.
+    /// Depends only on the id, so a reward finds the cell of its request. `None` if no rollout assigned the
+    /// version.
     pub fn new(decision: &Decision) -> Option<Self> {
         let (drawn, bucket) = decision.drawn.zip(decision.arm)?;
         let at = LogTime::from_micros((drawn.at_millis / 1_000).saturating_mul(1_000_000));

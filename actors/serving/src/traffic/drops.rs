@@ -1,4 +1,4 @@
-//! Notices that a full table has left out counts, so that no decision rests on what remains. Pure.
+//! Detects that a full table has dropped counts, so that no decision is based on incomplete data. Pure.
 
 use std::time::{Duration, Instant};
 
@@ -16,12 +16,12 @@ pub struct Drops {
     pub are_continuing: bool,
 }
 
-/// Cumulative numbers of what the tables of one node have left out.
+/// Cumulative numbers of entries that one node's tables have dropped.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct DropCounts {
     /// Requests and copies, which gates and alerts count.
     pub of_ledgers: u64,
-    /// Units and draws, which only A/B tests count.
+    /// Units and assignments, which only A/B tests count.
     pub of_tests: u64,
 }
 

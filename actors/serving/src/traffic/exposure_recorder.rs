@@ -10,8 +10,8 @@ use starling_proto::peer::node_report::Exposures as WireExposures;
 use super::exposures::{Exposures, RouteEpoch};
 use crate::sharded::Sharded;
 
-/// Most units that a thread records until they are collected, about every second. Further ones are left out,
-/// whichever their arm.
+/// Maximum number of units that a thread records until they are collected, about every second. Further ones
+/// are left out, whichever their arm.
 const FRESH_MAX: usize = 65_536;
 /// Size limit of one report. The rest is sent with the next one.
 const REPORT_BYTES_MAX: usize = 4 << 20;
@@ -32,7 +32,7 @@ struct ExposureState {
     listener: Option<Listener>,
 }
 
-/// A leader. With another `boot`, it may lack what it was told before.
+/// A leader. With another `boot`, it may have lost the units that were sent before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Listener {
     pub node: NodeId,

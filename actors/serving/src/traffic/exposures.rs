@@ -1,9 +1,9 @@
-//! The units of A/B tests that have had an answer from their arm, used to check that every arm gets its share
-//! of them. A unit is the bucket that it falls into. So sets of units merge exactly, and a unit with a
+//! The units of A/B tests that have had a response from their arm, used to check that every arm gets its
+//! share of them. A unit is the bucket that it falls into. So sets of units merge exactly, and a unit with a
 //! hundred requests is counted once.
 //!
-//! A unit without an answer is not counted, whatever the reason. The check is meant to find an arm that loses
-//! units, because of errors or because callers give up.
+//! A unit without a response is not counted, whatever the reason. The check is meant to find an arm that
+//! loses units, because of errors or because callers give up.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use starling_domain::rollouts::spec::Strategy;
 use starling_domain::{Rollout, State};
 use starling_proto::peer::node_report::Exposures as WireExposures;
 
-/// Most sets of units over all A/B tests, one for each period of equal weights. Each takes 125 KB once a
-/// million units have arrived. Further sets are dropped, and A/B tests wait.
+/// Maximum number of sets of units over all A/B tests, one for each period of equal weights. Each takes 125
+/// KB once a million units have arrived. Further sets are dropped, and A/B tests wait.
 pub const SETS_MAX: usize = 512;
 /// Largest size of a set in a report.
 const SET_BYTES_MAX: usize = 160_000;

@@ -1,7 +1,7 @@
-//! Counts and signals of this node in the last three days, for plots: in minutes, and in pieces of ten minutes
-//! once those are old. Pieces begin at the same moments on all nodes, and survive restarts. Pure.
+//! This node's counts and metrics of the last three days, for plots. Time buckets are one minute long, and are
+//! merged into ten minutes once they are old. They are aligned across nodes, and survive restarts. Pure.
 //!
-//! Alerts use [`super::windows`] instead, which go by a clock that is never set.
+//! Alerts use [`super::windows`] instead, which use a monotonic clock.
 
 pub mod merging;
 pub(crate) mod store;
@@ -19,7 +19,7 @@ use super::windows::ByVersion;
 
 const MINUTE_S: u64 = 60;
 const TEN_MINUTES_S: u64 = 600;
-/// Plots that go back further are made of pieces of ten minutes.
+/// Plots that go back further are made of time buckets of ten minutes.
 const MINUTES_KEPT_S: u64 = 3 * 3_600;
 const TENS_KEPT_S: u64 = 72 * 3_600;
 /// The newest step of a plot has been over for this long, so that every node has counted it.
@@ -29,7 +29,7 @@ const POINTS_MAX: u64 = 720;
 
 #[derive(Debug, Default)]
 pub(crate) struct TrafficHistory {
-    /// By their beginning.
+    /// Keyed by start time.
     minutes: BTreeMap<u64, Piece>,
     tens: BTreeMap<u64, Piece>,
     open: Open,
@@ -72,7 +72,7 @@ impl PlotSteps {
         Self { start_s: end_s.saturating_sub(count * step_s), step_s, count: count as usize }
     }
 
-    /// Index of the step in which a piece began.
+    /// Index of the step in which a time bucket began.
     pub fn place(&self, start_s: u64) -> Option<usize> {
         let place = start_s.checked_sub(self.start_s)? / self.step_s;
         usize::try_from(place).ok().filter(|place| *place < self.count)
@@ -110,7 +110,7 @@ impl TrafficHistory {
         self.open.streams = streams.collect();
     }
 
-    /// Puts what is known of the present minute to the others. The rest of it is added later.
+    /// Moves the current minute's data so far to the closed buckets. The rest of that minute is added later.
     fn close(&mut self) {
         let Open { start_s, seen, came, machine, streams } = std::mem::take(&mut self.open);
         if seen.is_zero() {
@@ -125,7 +125,8 @@ impl TrafficHistory {
         self.minutes.insert(start_s, merged(start_s, &pieces));
     }
 
-    /// Makes pieces of ten minutes, and forgets what is too old. What lies ahead is of a clock that was wrong.
+    /// Merges old minutes into ten-minute buckets, and drops expired ones. Buckets in the future come from a
+    /// wrong clock.
     fn tidy(&mut self, now_s: u64) {
         let over_s = begin_of(now_s, TEN_MINUTES_S);
         self.minutes.retain(|start_s, _| *start_s <= now_s);
@@ -137,7 +138,7 @@ impl TrafficHistory {
         self.tens.retain(|start_s, _| start_s + TENS_KEPT_S + 2 * TEN_MINUTES_S >= now_s);
     }
 
-    /// The pieces that a node asks for, with times by its clock.
+    /// The time buckets that a node has requested, with times converted to its clock.
     fn answer(&self, now_s: u64, request: &PiecesRequest) -> Vec<Piece> {
         let (piece_s, pieces) = if request.step_s.is_multiple_of(TEN_MINUTES_S) {
             (TEN_MINUTES_S, &self.tens)
@@ -175,7 +176,7 @@ fn begin_of(at_s: u64, length_s: u64) -> u64 {
     at_s - at_s % length_s
 }
 
-/// By how many whole pieces our clock is ahead of theirs, in seconds.
+/// By how many whole time buckets our clock is ahead of theirs, in seconds.
 fn ahead(ours_s: u64, theirs_s: u64, piece_s: u64) -> i64 {
     let ours = i64::try_from(ours_s);
     let theirs = i64::try_from(theirs_s);
@@ -183,7 +184,7 @@ fn ahead(ours_s: u64, theirs_s: u64, piece_s: u64) -> i64 {
     (ours - theirs + piece / 2).div_euclid(piece) * piece
 }
 
-/// The part of a piece that is asked for. `None` if it was not among the busiest, so nobody knows.
+/// The requested part of a time bucket. `None` if it was not among the busiest, and so was not recorded.
 fn about(piece: &Piece, request: &PiecesRequest) -> Option<Piece> {
     let Piece { start_s, seen_ms, requests, is_cut, .. } = *piece;
     let known = Piece { start_s, seen_ms, requests, is_cut, ..Piece::default() };

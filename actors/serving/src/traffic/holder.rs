@@ -15,7 +15,8 @@ use starling_timing::as_millis;
 
 use super::cluster_traffic::ClusterTraffic;
 
-/// Most recent updates that are kept for voters and for the file, and their largest size in a message.
+/// Maximum number of recent updates that are kept for voters and for the file, and their maximum size in a
+/// message.
 const RECENT_MAX: usize = 2_048;
 const RECENT_BYTES_MAX: usize = 8 << 20;
 
@@ -50,7 +51,7 @@ pub(crate) struct NewerTerm(u64);
 pub(crate) struct Holder {
     traffic: ClusterTraffic,
     position: Position,
-    /// The newest term of which a leader has been heard since this node started. Older ones are refused.
+    /// The newest term seen from a leader since this node started. Older ones are refused.
     term: u64,
     /// Whether this node has taken over in that term.
     leads: bool,
@@ -140,7 +141,7 @@ impl Holder {
         Ok(())
     }
 
-    /// Takes the counts of a report, as the leader. Returns false if they are no news, or the node is no member: its
+    /// Takes the counts of a report, as the leader. Returns false if they are stale, or the node is not a member: its
     /// counts may have been added to the ended ones. `state` has this `index`, and is no older than at the last call.
     pub(crate) fn accept(
         &mut self,
@@ -155,7 +156,7 @@ impl Holder {
         update.map(|update| update.map(|update| self.make(update, index, now))).is_ok()
     }
 
-    /// Frees what nothing needs any more. The leader also ends the boots of removed nodes.
+    /// Frees counts that are no longer needed. The leader also ends the boots of removed nodes.
     pub(crate) fn tidy(&mut self, term: u64, (state, index): (&State, u64), now: Instant) {
         let ended_nodes = self.traffic.removed_nodes(state);
         if self.leads_in(term) && !ended_nodes.is_empty() {
@@ -192,7 +193,7 @@ impl Holder {
         }
     }
 
-    /// The updates that bring a copy from there to here; `None` if it needs the whole.
+    /// The updates that bring a copy from there to here; `None` if it needs a snapshot.
     pub(crate) fn updates_after(&self, known: Position) -> Option<Vec<CountsUpdate>> {
         let behind = usize::try_from(self.position.number.checked_sub(known.number)?).ok()?;
         let mut updates = self.recent.range(self.recent.len().checked_sub(behind)?..).peekable();
@@ -222,7 +223,7 @@ impl Holder {
         Ok(self.position < wanted.into())
     }
 
-    /// The whole copy, in messages that are made when they are needed.
+    /// A snapshot of the counts, as lazily built messages.
     pub(crate) fn whole(&self, now: Instant) -> impl Iterator<Item = CountsPart> + Send + use<> {
         let (head, parts) = self.traffic.parts();
         let head = Some(Head { position: Some(self.position.into()), ..head });

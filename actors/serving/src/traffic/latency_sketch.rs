@@ -21,7 +21,7 @@ pub const LATENCY_MICROS_MAX: u64 = 3_600_000_000;
 /// Bucket `i` holds values in `(GAMMA^(i-1), GAMMA^i]`; bucket 0 holds 0 and 1.
 const GAMMA: f64 = (1.0 + RELATIVE_ACCURACY) / (1.0 - RELATIVE_ACCURACY);
 
-/// Most buckets of a sketch: `ceil(ln(LATENCY_MICROS_MAX) / ln(GAMMA)) + 1`.
+/// Maximum number of buckets of a sketch: `ceil(ln(LATENCY_MICROS_MAX) / ln(GAMMA)) + 1`.
 pub const BUCKETS_MAX: usize = 1_102;
 
 /// Counts per bucket, from the lowest to the highest that is in use.
@@ -33,7 +33,7 @@ pub struct LatencySketch {
 }
 
 impl LatencySketch {
-    /// Counts one answer.
+    /// Counts one response.
     pub fn record(&mut self, latency: Duration) {
         let micros = starling_timing::as_micros(latency).min(LATENCY_MICROS_MAX);
         self.add(bucket_of(micros), 1);
@@ -47,7 +47,7 @@ impl LatencySketch {
         self.sum_micros = self.sum_micros.saturating_add(other.sum_micros);
     }
 
-    /// The answers counted since `before`, an earlier copy of this sketch.
+    /// The responses counted since `before`, an earlier copy of this sketch.
     #[must_use]
     pub fn without(&self, before: &Self) -> Self {
         let mut rest =
@@ -59,13 +59,12 @@ impl LatencySketch {
         rest
     }
 
-    /// Number of answers.
+    /// Number of responses.
     pub fn count(&self) -> u64 {
         self.counts.iter().fold(0, |sum, count| sum.saturating_add(*count))
     }
 
-    /// The value in microseconds below which the share `quantile` (0 to 1) of all answers lies; `None` if
-    /// there are no answers.
+    /// The latency in microseconds at `quantile` (0 to 1); `None` if the sketch is empty.
     pub fn quantile_micros(&self, quantile: f64) -> Option<f64> {
         let count = self.count();
         if count == 0 {
@@ -82,7 +81,7 @@ impl LatencySketch {
         None
     }
 
-    /// The answers counted since `before`, an earlier copy of this sketch: each value in seconds, with its
+    /// The responses counted since `before`, an earlier copy of this sketch: each value in seconds, with its
     /// count.
     pub fn since(&self, before: &Self) -> impl Iterator<Item = (f64, u64)> {
         self.counts.iter().enumerate().filter_map(move |(offset, count)| {
@@ -104,7 +103,7 @@ impl LatencySketch {
         None
     }
 
-    /// Number of answers that took at most this long, to the accuracy of the sketch.
+    /// Number of responses that took at most this long, to the accuracy of the sketch.
     pub fn count_at_most(&self, latency: Duration) -> u64 {
         let micros = starling_timing::as_micros(latency).min(LATENCY_MICROS_MAX);
         let buckets = (bucket_of(micros) + 1).saturating_sub(self.first_bucket);
@@ -194,7 +193,7 @@ mod tests {
         assert_eq!(LatencySketch::default().quantile_micros(0.5), None);
     }
 
-    /// Compares with values of the package `ddsketch`. The file says how they were made.
+    /// Compares with values of the package `ddsketch`. The file describes how they were made.
     #[test]
     fn quantiles_are_as_near_to_the_true_ones_as_those_of_the_reference() {
         let oracle: serde_json::Value =

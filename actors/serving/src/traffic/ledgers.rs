@@ -1,4 +1,4 @@
-//! All counts of one node, and their form in a report: complete, or as changes since an earlier report.
+//! All counts of one node, and their encoding in a report: complete, or as changes since an earlier report.
 
 use std::collections::BTreeMap;
 
@@ -66,7 +66,7 @@ impl Ledgers {
         let mut changed: BTreeMap<VersionId, (WindowCounts, WindowCounts)> = BTreeMap::new();
         let differences =
             self.drawn.differences(&before.drawn).chain(self.directed.differences(&before.directed));
-        // The merged cell has moved nowhere if it is gone: it was freed.
+        // A merged cell that is gone was freed. Its counts have not moved to another cell.
         for (key, was, is) in differences.filter(|(key, _, is)| key.epoch != OLDER_EPOCHS || is.is_some()) {
             let (older, newer) = changed.entry(key.version).or_default();
             older.merge(&was.map(WindowCounts::from).unwrap_or_default());

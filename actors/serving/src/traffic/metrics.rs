@@ -11,7 +11,7 @@ use starling_engine::version_key::VersionKey;
 use super::metric_alias::MetricAlias;
 use crate::register_metrics::RegisterMetrics;
 
-/// Reason for accepted requests that had not begun to run when their time was over.
+/// Reason for accepted requests that had not begun to run by their deadline.
 const TOO_LATE: &str = "too_late";
 const LABELS: [&str; 2] = ["model", "version"];
 const REFUSAL_LABELS: [&str; 3] = ["model", "version", "reason"];

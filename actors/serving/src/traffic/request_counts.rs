@@ -1,5 +1,5 @@
 //! Counts each request when it ends, even if its caller goes away. Requests are counted by the way their
-//! version was chosen, because only versions drawn by weight can be compared.
+//! version was chosen, because only versions assigned by weight can be compared.
 
 use std::time::{Duration, Instant};
 
@@ -14,15 +14,15 @@ use crate::deferred_counts::{DeferredCounts, GroupDropped};
 use crate::fault::Fault;
 use crate::routing::router::Routed;
 
-/// Most requests that may be held back before they are counted.
+/// Maximum number of requests that may be held back before they are counted.
 const HELD_MAX: u64 = 100_000;
 
 #[derive(Debug, Default)]
 pub struct RequestCounts {
-    /// Requests whose version was drawn by the weights of the route.
+    /// Requests whose version was assigned by the weights of the route.
     pub drawn: TrafficRecorder,
-    /// Requests that named their version, matched a rule or took no part in the rollout. They say nothing
-    /// about the versions that the rollout compares.
+    /// Requests that named their version, matched a rule or took no part in the rollout. They are not
+    /// representative of the versions that the rollout compares.
     pub directed: TrafficRecorder,
     /// Units of A/B tests.
     pub exposures: ExposureRecorder,
@@ -36,7 +36,7 @@ struct Ended {
     routed: Routed,
     ending: RequestOutcome,
     lookups: LookupOutcome,
-    /// Name of the gRPC code of the answer.
+    /// Name of the gRPC code of the response.
     code: &'static str,
 }
 
@@ -53,7 +53,7 @@ impl RequestCounts {
             return self.directed.record_with(key, ending, lookups, false);
         };
         self.drawn.record_with(key, ending, lookups, routed.is_crowded);
-        // Also one that has failed, because it gets no click.
+        // A failed request counts too, because it gets no click.
         if routed.model.rollout.as_ref().is_some_and(|rollout| rollout.counts_draws) {
             self.draws.record(&routed.decision);
         }
@@ -129,7 +129,7 @@ impl<'a> CountGuard<'a> {
     }
 
     /// `error` is the reason if the request was not answered. Only the first call counts, so that a version keeps its
-    /// failure if another one answers in its place.
+    /// failure if another one serves the retry.
     pub(crate) fn end(&mut self, latency: Duration, error: Option<&InferError>) {
         let answered = (RequestOutcome::Answered(latency), "OK");
         self.ending = self.ending.or_else(|| Some(error.map_or(answered, |error| self.failure(error))));

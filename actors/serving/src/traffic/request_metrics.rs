@@ -129,7 +129,7 @@ impl RequestMetrics {
         })
     }
 
-    /// Counts a routed request. `code` is that of its answer.
+    /// Counts a routed request. `code` is that of its response.
     pub fn ended(&self, version: &RoutedVersion, ending: RequestOutcome, code: &'static str) {
         match ending {
             RequestOutcome::Answered(latency) => self.answered(version, latency),
@@ -162,7 +162,7 @@ impl RequestMetrics {
         self.retried.with_label_values(&labels).inc();
     }
 
-    /// Counts a request for a fenced model that arrived while this node was cut off.
+    /// Counts a request for a fenced model that arrived while this node was partitioned.
     pub fn cut_off(&self, fence: WhenCutOff) {
         self.cut_off.with_label_values(&[fence.as_str()]).inc();
     }

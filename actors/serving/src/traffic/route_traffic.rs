@@ -12,7 +12,7 @@ use crate::routing::routing_table::{RoutedModel, RoutingTable, VersionId};
 use crate::traffic::shadow_cells::{OutputCount, ShadowCell};
 
 /// Routes sorted by model name; if `model` is empty, those of all models. Traffic is sorted by epoch and then
-/// version; epoch 0 stands for all older ones.
+/// version; epoch 0 represents all older ones.
 pub fn routes_with_traffic(table: &RoutingTable, model: &str, reports: &[NodeReport]) -> Vec<Route> {
     let cells = merged(reports);
     let copies = shadow_cells(reports);

@@ -13,8 +13,8 @@ use starling_proto::inference::{InferBatchStatistics, InferStatistics, ModelStat
 
 /// Runs up to this number of rows are counted by exact size in a fixed table. Larger runs are rare.
 const COUNTED_ROWS_MAX: usize = 1_024;
-/// Most different sizes of larger runs that are counted separately. Clients choose these sizes, so further
-/// ones are counted with the largest.
+/// Maximum number of different sizes of larger runs that are counted separately. Clients choose these sizes,
+/// so further ones are counted with the largest.
 const OVERSIZES_MAX: usize = 64;
 
 /// Time that an answered request spent in each phase.

@@ -13,12 +13,12 @@ use crate::traffic::in_use::InUse;
 use crate::traffic::latency_sketch::LatencySketch;
 use crate::traffic::{CELLS_MAX, CellKey, Counts, Ledger, StageStarts};
 
-/// Most outputs of a shadow that are counted separately. Further ones are counted together under
+/// Maximum number of outputs of a shadow that are counted separately. Further ones are counted together under
 /// [`FURTHER_OUTPUTS`].
 pub const OUTPUTS_MAX: usize = 64;
 /// No output has this name.
 pub const FURTHER_OUTPUTS: &str = "";
-/// Longer output names are cut.
+/// Longer output names are truncated.
 const NAME_BYTES_MAX: usize = 256;
 
 /// Reason why a copy was not run.
@@ -75,7 +75,7 @@ impl DropReason {
 /// Number of comparisons of an output, and of those that agreed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OutputCount {
-    /// Number of comparisons in which at least one of the two answers had the output.
+    /// Number of comparisons in which at least one of the two responses had the output.
     pub compared: u64,
     /// Number of those in which it agreed.
     pub agreed: u64,
@@ -87,7 +87,7 @@ pub struct OutputCount {
 pub struct ShadowCell {
     /// Copies with a known outcome.
     pub copies: u64,
-    /// Copies that were answered and compared with the live answer.
+    /// Copies that were answered and compared with the live response.
     pub compared: u64,
     /// Comparisons in which every output agreed.
     pub agreed: u64,
@@ -99,10 +99,10 @@ pub struct ShadowCell {
     pub dropped: BTreeMap<DropReason, u64>,
     /// Counts by output.
     pub outputs: BTreeMap<String, OutputCount>,
-    /// Time from the start of a copy to the shadow's answer. Copies yield to all other work, so this is
+    /// Time from the start of a copy to the shadow's response. Copies yield to all other work, so this is
     /// longer than for a live request.
     pub latency: LatencySketch,
-    /// Latency of the live answers to the compared requests, counted from their arrival.
+    /// Latency of the live responses to the compared requests, counted from their arrival.
     pub live_latency: LatencySketch,
 }
 
@@ -119,7 +119,7 @@ impl ShadowCell {
         self.live_latency.record(live_latency);
     }
 
-    /// Counts a copy that need not run, because the live answer is none that the shadow can give.
+    /// Counts a copy that need not run, because the shadow cannot produce the live response.
     pub fn cannot_agree(&mut self) {
         self.copies += 1;
         self.compared += 1;

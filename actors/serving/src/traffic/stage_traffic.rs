@@ -20,7 +20,7 @@ use crate::routing::routing_table::VersionId;
 /// Outcomes of a shadow's copies at one or several epochs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CopyCounts {
-    /// Copies that were answered and compared with the live answer.
+    /// Copies that were answered and compared with the live response.
     pub compared: u64,
     /// Comparisons that agreed.
     pub agreed: u64,
@@ -30,9 +30,9 @@ pub struct CopyCounts {
     pub declined: u64,
     /// Copies that were not run.
     pub dropped: u64,
-    /// Latency of the shadow's answers.
+    /// Latency of the shadow's responses.
     pub latency: LatencySketch,
-    /// Latency of the live answers to the same requests.
+    /// Latency of the live responses to the same requests.
     pub live_latency: LatencySketch,
 }
 
@@ -79,8 +79,8 @@ impl From<&ShadowCell> for CopyCounts {
 /// Counts of all nodes together, by version and epoch.
 #[derive(Debug, Clone, Default)]
 pub struct Traffic {
-    /// Requests whose version was drawn by weight. Requests with a pinned version or a matching rule are not
-    /// representative.
+    /// Requests whose version was assigned by weight. Requests with a pinned version or a matching rule are
+    /// not representative.
     pub requests: BTreeMap<CellKey, TrafficCell>,
     /// Copies, by the shadow's version.
     pub copies: BTreeMap<CellKey, CopyCounts>,

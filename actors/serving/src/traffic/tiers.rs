@@ -51,7 +51,7 @@ impl<K> Default for Tiers<K> {
 }
 
 impl<K: Ord + Copy> Tiers<K> {
-    /// Adds requests that came `at` a time in the past, and frees what has become too old.
+    /// Adds requests that arrived `at` a time in the past, and frees what has become too old.
     pub(super) fn add(&mut self, at: Duration, now: Duration, came: &BTreeMap<K, WindowCounts>) {
         for tier in &mut self.0 {
             tier.add(at, now, came);
@@ -81,7 +81,7 @@ impl<K: Ord + Copy> Tiers<K> {
         summed
     }
 
-    /// All pieces, each with the number of its tier.
+    /// All time buckets, each with the number of its tier.
     pub(super) fn pieces(&self) -> Vec<(u32, Arc<TimeBucket<K>>)> {
         let of_tiers = (0..).zip(&self.0);
         of_tiers
@@ -89,7 +89,7 @@ impl<K: Ord + Copy> Tiers<K> {
             .collect()
     }
 
-    /// Puts back one of [`Self::pieces`].
+    /// Restores one of [`Self::pieces`].
     pub(super) fn restore(&mut self, tier: u32, piece: TimeBucket<K>) {
         if let Some(tier) = self.0.get_mut(tier as usize) {
             tier.pieces.insert(tier.start_of(piece.first), Arc::new(piece));

@@ -232,7 +232,7 @@ impl TrafficSection {
         WINDOWS.into_iter().filter(|over| wanted.contains(over) || is_looked_at(over)).collect()
     }
 
-    /// This node's own counts of requests whose version was drawn by weight.
+    /// This node's own counts of requests whose version was assigned by weight.
     pub fn own_ledger(&self) -> Ledger {
         self.requests.drawn.read_by_stage(&stage_starts(&self.consensus.applied().state))
     }
@@ -244,7 +244,7 @@ impl TrafficSection {
         ClusterCounts { drops, ..holder.traffic().counts_of(wanted) }
     }
 
-    /// Reported requests to versions of one model that were not drawn by weight.
+    /// Reported requests to versions of one model that were not assigned by weight.
     pub fn directed_to(&self, model_id: u64) -> BTreeMap<CellKey, TrafficCell> {
         self.holder.lock().traffic().directed_to(model_id)
     }

@@ -71,7 +71,7 @@ impl WindowCounts {
         self.latency.merge(&other.latency);
     }
 
-    /// The part of answers and failures that are failures.
+    /// Failures as a share of all successes and failures.
     pub fn error_ratio(&self) -> Option<f64> {
         part(self.errors, self.judged())
     }

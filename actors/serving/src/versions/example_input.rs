@@ -17,7 +17,7 @@ use starling_tensors::missing::without_missing_texts;
 #[derive(Default)]
 pub(crate) struct ExampleInput {
     first_row: OnceLock<Vec<Input>>,
-    /// The names of the inputs whose sample has bytes that are no text.
+    /// The names of the inputs whose sample has bytes that are not text.
     binary: OnceLock<Vec<String>>,
 }
 

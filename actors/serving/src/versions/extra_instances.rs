@@ -32,7 +32,7 @@ pub(crate) struct InstanceUse {
 }
 
 impl InstanceUse {
-    /// Whether requests queue beside idle cores.
+    /// Whether requests queue although cores are idle.
     pub(crate) fn lacks_an_instance(&self) -> bool {
         let instances = self.instances as f64;
         self.running >= instances * SATURATED
@@ -45,7 +45,7 @@ impl InstanceUse {
 /// The instances that a version has besides those of its settings.
 #[derive(Debug, Default)]
 pub(crate) struct ExtraInstances {
-    /// They run, or are loading.
+    /// The number that are running or loading.
     count: usize,
     short_for: Duration,
     needed_at: Option<Instant>,
@@ -72,7 +72,7 @@ impl ExtraInstances {
         self.failed_at = Some(now);
     }
 
-    /// Changes the count as the use asks for, up to `most`.
+    /// Adjusts the count to the load, up to `most`.
     pub(crate) fn adjust(&mut self, most: usize, now: Instant) {
         let is_within = |time: Option<Instant>, span| time.is_some_and(|time| now < time + span);
         let wanted = match self.count {

@@ -1,4 +1,4 @@
-//! Takes from a request what the service of a remote version needs besides the tensors.
+//! Extracts the parts of a request, other than tensors, that a remote version passes to its service.
 
 use std::sync::Arc;
 

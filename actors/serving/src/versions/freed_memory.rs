@@ -1,6 +1,6 @@
 //! Returns memory that ONNX Runtime has freed to the system. ONNX Runtime uses the allocator of the C
-//! library, which keeps free memory that lies between blocks in use. After some loads, that is as much as the
-//! small models themselves take.
+//! library, which keeps free memory between blocks in use. After some loads, that is as much as the small
+//! models themselves take.
 
 #![allow(unsafe_code)]
 

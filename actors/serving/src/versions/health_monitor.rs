@@ -1,8 +1,8 @@
 //! Monitors the versions that are loaded on this node. If no request shows that a version works, a probe is
-//! sent through its queue. If the probe fails, the version is marked. The monitor runs apart from the data
-//! plane, and no answer about health waits for it.
+//! sent through its queue. If the probe fails, the version is marked. The monitor runs separately from the
+//! data plane, and no health query waits for it.
 //!
-//! Only versions that are in use, in doubt or not working are watched. Idle ones take turns at a fixed number
+//! Only versions that are in use, suspect or not working are watched. Idle ones take turns at a fixed number
 //! of probes, so their cost does not grow with their number.
 
 use std::collections::HashMap;
@@ -18,7 +18,7 @@ use crate::versions::host::LoadedVersion;
 
 /// Time between two checks of the watched versions.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
-/// Most idle versions that are probed in one probe interval.
+/// Maximum number of idle versions that are probed in one probe interval.
 const IDLE_PROBES_MAX: usize = 16;
 
 struct Monitored {
@@ -36,7 +36,7 @@ impl Drop for Monitored {
     }
 }
 
-/// Checks the versions again and again, and never returns.
+/// Checks the versions periodically, and never returns.
 pub(crate) async fn run(local: Arc<LocalVersions>, probe_interval: Duration) {
     let mut patients: HashMap<VersionId, Monitored> = HashMap::new();
     let all_ids = || local.all().into_iter().map(|(id, _)| id).collect::<Vec<_>>();

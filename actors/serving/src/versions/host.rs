@@ -41,7 +41,7 @@ use crate::versions::request_timer::RequestTimer;
 const LOAD_TIME_MAX: Duration = Duration::from_secs(600);
 /// Longest time of an unload, which waits for the longest queue of the slowest runs.
 const UNLOAD_TIME_MAX: Duration = Duration::from_secs(600);
-/// Longest time that one actor of this process waits for the answer of another.
+/// Longest time that one actor of this process waits for the response of another.
 const ACTOR_ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// A loaded, warmed version. Requests that it has accepted are answered even
@@ -61,13 +61,13 @@ impl LoadedVersion {
     }
 
     /// Checks the request against the signature, queues it, runs it (together with others, if they can be
-    /// concatenated), and returns the answer.
+    /// concatenated), and returns the response.
     ///
     /// Errors: `InvalidArgument` and `Unimplemented` name the tensor. `Overloaded` comes at once, or when a
-    /// more urgent request takes the place of this one. `DeadlineExceeded` means that the request was not
-    /// run; a request that is running when its deadline passes is answered when its run ends. `Unavailable`
-    /// means that the version is being unloaded or cannot be kept running. `Internal` means that the run
-    /// failed or was ended at `max_run_time`.
+    /// more urgent request displaces this one. `DeadlineExceeded` means that the request was not run; a
+    /// request that is running when its deadline passes is answered when its run ends. `Unavailable` means
+    /// that the version is being unloaded or cannot be kept running. `Internal` means that the run failed or
+    /// was ended at `max_run_time`.
     ///
     /// Dropping the future takes the request out of the queue. A deadline needs a tokio runtime with time
     /// enabled.
@@ -87,7 +87,7 @@ impl LoadedVersion {
         self.version.liveness.drop_borrowed()
     }
 
-    /// Does the same as [`LoadedVersion::infer`]. The request is counted when the account is dropped, and all the time
+    /// Does the same as [`LoadedVersion::infer`]. The request is counted when the timer is dropped, and all the time
     /// until then belongs to it.
     pub(crate) fn infer_timed(
         &self,
@@ -117,7 +117,7 @@ impl LoadedVersion {
             let Some(name) = self.version.effective.inputs.get(*place).map(|input| input.name.clone()) else {
                 continue;
             };
-            // A length and a tag come with each.
+            // Each category is encoded with a length and a tag.
             match room.checked_sub(known.iter().map(|category| category.len() + 4).sum()) {
                 Some(left) => {
                     room = left;
@@ -132,7 +132,7 @@ impl LoadedVersion {
         found
     }
 
-    /// Restores a request for which this node had no room, so that another node can run it.
+    /// Restores a request for which this node had no capacity, so that another node can run it.
     pub(crate) fn restore(&self, overflow: &OverflowRequest) -> ModelInferRequest {
         overflow.restore(self.key.model.as_str(), &self.version.effective)
     }
@@ -225,12 +225,12 @@ impl LoadedVersion {
         self.version.statistics.failures()
     }
 
-    /// Most rows in one run; 1 if requests run one by one.
+    /// Maximum number of rows in one run; 1 if requests run one by one.
     pub fn max_batch(&self) -> usize {
         self.version.max_batch
     }
 
-    /// Says why a Python model is not batched and how to change that; `None` if it needs no declaration.
+    /// Explains why a Python model is not batched and how to change that; `None` if it needs no declaration.
     pub(crate) fn batching_notice(&self) -> Option<&str> {
         self.version.plan.unbatched.as_ref().map(|unbatched| unbatched.notice.as_str())
     }
@@ -274,7 +274,7 @@ impl LoadedVersion {
             .map_or(Ok(()), |problem| Err(format!("its service '{}' fails: {problem}", link.name)))
     }
 
-    /// Whether another service answers it.
+    /// The name of the remote service, if one serves this version.
     pub(crate) fn remote_service(&self) -> Option<&str> {
         self.version.plan.remote.as_ref().map(|(link, _)| link.name.as_str())
     }
@@ -292,7 +292,7 @@ impl LoadedVersion {
         self.version.liveness.max_in_flight(&self.version.queue)
     }
 
-    /// Returns the time of the latest answer, and the age of the oldest request in flight.
+    /// Returns the time of the latest response, and the age of the oldest request in flight.
     pub(crate) fn activity(&self, now: Instant) -> (Option<Instant>, Option<Duration>) {
         let ages = &self.version.liveness.ages;
         (ages.last_success(), ages.oldest(now))
@@ -325,7 +325,7 @@ impl LoadedVersion {
         changed
     }
 
-    /// Kills one of the instances as a fault would, for tests and drills. Another instance takes its place.
+    /// Kills one of the instances as a fault would, for tests and drills. Another instance replaces it.
     /// Returns false if none is running.
     pub async fn kill_instance(&self) -> bool {
         let killed = self.actor.call(VersionMessage::KillInstance, Some(ACTOR_ANSWER_TIME_MAX)).await;

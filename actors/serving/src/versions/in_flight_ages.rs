@@ -1,5 +1,5 @@
 //! Finds the age of the oldest request in flight, at the price of two additions per request. Requests are
-//! counted by the stretch of time in which they came.
+//! counted by the time bucket in which they arrived.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU32, AtomicU64};
@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use starling_timing::as_nanos as nanos;
 
-/// Number of stretches with a counter of their own. A counter is used again only after all others, and by
+/// Number of time buckets with a counter of their own. A counter is used again only after all others, and by
 /// then an older request has been noticed.
 const STRETCHES: usize = 64;
 
-/// Ages of the requests in flight, accurate to the length of a stretch.
+/// Ages of the requests in flight, accurate to the length of a time bucket.
 #[derive(Debug)]
 pub(crate) struct InFlightAges {
     began: Instant,
@@ -25,7 +25,7 @@ pub(crate) struct InFlightAges {
 pub(crate) struct AgeBucket(usize);
 
 impl InFlightAges {
-    /// Ages up to sixty times the length of a stretch can be told apart.
+    /// Ages up to sixty times the length of a time bucket can be distinguished.
     pub(crate) fn new(started: Instant, stretch: Duration) -> Self {
         Self {
             began: started,
@@ -35,7 +35,7 @@ impl InFlightAges {
         }
     }
 
-    /// Counts a request that has come. The result must be passed to `leave`.
+    /// Counts a new request. The result must be passed to `leave`.
     pub(crate) fn enter(&self, now: Instant) -> AgeBucket {
         let stretch = self.number(now) as usize % STRETCHES;
         self.counts[stretch].fetch_add(1, Relaxed);
@@ -53,7 +53,7 @@ impl InFlightAges {
         self.last_success.store(nanos.saturating_add(1), Relaxed);
     }
 
-    /// Time of the latest answer; `None` if there was none.
+    /// Time of the latest response; `None` if there was none.
     pub(crate) fn last_success(&self) -> Option<Instant> {
         match self.last_success.load(Relaxed) {
             0 => None,
@@ -61,13 +61,13 @@ impl InFlightAges {
         }
     }
 
-    /// Age of the oldest request in flight, too low by one stretch at most.
+    /// Age of the oldest request in flight, too low by one time bucket at most.
     pub(crate) fn oldest(&self, now: Instant) -> Option<Duration> {
         let newest = self.number(now);
         let older = (0..STRETCHES as u64).rev().filter(|back| *back <= newest);
         let is_filled = |back: &u64| self.counts[(newest - back) as usize % STRETCHES].load(Relaxed) > 0;
         let back = older.into_iter().find(is_filled)?;
-        // The age counts from the end of the stretch.
+        // The age counts from the end of the time bucket.
         let end = self.stretch.saturating_mul(u32::try_from(newest - back + 1).unwrap_or(u32::MAX));
         Some(now.saturating_duration_since(self.began).saturating_sub(end))
     }

@@ -85,7 +85,7 @@ pub(crate) enum InstanceMessage {
 /// fail.
 pub(crate) struct InstanceState {
     instance: Arc<InstanceThread>,
-    /// Whether `Watch` is on its way. An instance without a thread is not watched.
+    /// Whether `Watch` is already scheduled. An instance without a thread is not watched.
     is_watching: bool,
 }
 

@@ -12,10 +12,10 @@ const IN_A_ROW_MAX: usize = 5;
 /// between. The limit is high, because some requests may be the cause, and others must not be refused for a
 /// few of them.
 const IN_WINDOW_MAX: usize = 20;
-/// Most instances that may end in a row without having begun to work.
+/// Maximum number of instances that may end in a row without having begun to work.
 const FRUITLESS_RESTARTS_MAX: u32 = 6;
 
-/// How the instances of a version have fared on one device.
+/// The failure history of a version's instances on one device.
 #[derive(Debug, Default)]
 pub(crate) struct DeviceFailures {
     endings: InstanceFailures,
@@ -26,8 +26,8 @@ pub(crate) struct DeviceFailures {
 }
 
 impl DeviceFailures {
-    /// An instance that did not end `by_itself` says nothing about the version. It was killed in a drill, or by a
-    /// fault of the node.
+    /// An instance that did not end `by_itself` does not count against the version. It was killed in a drill, or
+    /// by a fault of the node.
     pub(crate) fn record(
         &mut self,
         had_begun: bool,
@@ -49,7 +49,7 @@ struct InstanceFailures {
 }
 
 impl InstanceFailures {
-    /// Notes that an instance has ended. `last_answer` is the time of the version's latest answer. Returns
+    /// Notes that an instance has ended. `last_answer` is the time of the version's latest response. Returns
     /// true if the device must be given up.
     fn record(&mut self, now: Instant, last_answer: Option<Instant>) -> bool {
         if let (Some(previous), Some(answer)) = (self.at.back(), last_answer)
@@ -72,7 +72,7 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Returns the number of endings, one every `pause`, after which the version is given up.
+    /// Returns the number of instance exits, one every `pause`, after which the version is given up.
     fn given_up_after(pause: Duration, answers_between: bool) -> Option<usize> {
         let started = Instant::now();
         let mut failures = InstanceFailures::default();

@@ -145,7 +145,7 @@ impl InstanceThread {
     fn open(&self) -> Result<OpenSession, String> {
         let mut plan = self.version.plan.clone();
         if self.life.is_extra {
-            // Its memory is no part of the version's size, by which other versions would have to give way.
+            // An extra instance's memory does not count toward the version's size, so it causes no evictions.
             plan.runtime.processes = ProcessGroups::default();
         }
         let options = plan.session_options(self.life.device);

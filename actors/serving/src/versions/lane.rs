@@ -1,8 +1,8 @@
 //! The queue and session of one core for a version. The first request to arrive runs the batch for all. Every
-//! request continues until it has its own answer, so a cancelled one leaves no other stranded.
+//! request continues until it has its own response, so a cancelled one leaves no other stranded.
 //!
-//! A lane belongs to one thread and is normally uncontended. If the session is in use by another thread, the
-//! request takes the ordinary queue.
+//! A local instance belongs to one thread and is normally uncontended. If the session is in use by another
+//! thread, the request takes the ordinary queue.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::AtomicUsize;
@@ -27,11 +27,11 @@ use crate::timed_response::TimedResponse;
 pub(crate) struct LocalInstance {
     pub(super) queue: RequestQueue,
     pub(super) slot: RunSlot,
-    /// `None` while a broken session is being replaced, or once the lane is closed.
+    /// `None` while a broken session is being replaced, or once the local instance is closed.
     pub(super) session: Mutex<Option<ModelSession>>,
     /// Number of requests that have arrived and are neither answered nor moved to another queue.
     inside: AtomicUsize,
-    /// Locked only by the task that watches the lane, never by a request.
+    /// Locked only by the task that watches the local instance, never by a request.
     long_runs: Mutex<LongRuns>,
 }
 
@@ -133,13 +133,13 @@ impl LocalInstance {
         long_runs.evaluate(self.slot.running_since(), Instant::now())
     }
 
-    /// Whether a request is inside this lane.
+    /// Whether a request is inside this local instance.
     pub(super) fn is_busy(&self) -> bool {
         self.inside.load(SeqCst) > 0
     }
 }
 
-/// Counts a request inside a lane until it is dropped.
+/// Counts a request inside a local instance until it is dropped.
 struct Inside<'a>(&'a AtomicUsize);
 
 impl<'a> Inside<'a> {

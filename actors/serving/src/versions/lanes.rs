@@ -1,4 +1,5 @@
-//! The lanes of a version, one for each core of the data plane, and the reasons to close them for good.
+//! The local instances of a version, one for each core of the data plane, and the reasons to close them for
+//! good.
 
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU32};
@@ -18,7 +19,7 @@ use crate::timed_response::TimedResponse;
 const BROKEN_SESSIONS_MAX: u32 = 6;
 /// A run is slow if it takes this long per row, far more than was measured when the version was loaded.
 const SLOW_ROW: Duration = Duration::from_millis(5);
-/// After this many slow runs in a row the lanes are closed.
+/// After this many slow runs in a row the local instances are closed.
 const SLOW_RUNS_MAX: u32 = 5;
 
 /// Time limit for a run of copies on the copier's thread. It is shorter than that for requests, because such
@@ -26,8 +27,8 @@ const SLOW_RUNS_MAX: u32 = 5;
 const COPY_RUN_TIME_MAX: Duration = Duration::from_millis(if cfg!(test) { 100 } else { 2_000 });
 
 pub(crate) struct LocalInstances {
-    /// One lane for each core, and perhaps one more for the copier. The copier's thread yields to the cores,
-    /// so its times say nothing about the speed of the version.
+    /// One local instance for each core, and perhaps one more for the copier. The copier's thread yields to
+    /// the cores, so its times do not reflect the speed of the version.
     lanes: Vec<LocalInstance>,
     cores: usize,
     /// Dedicated instances run all requests from now on.
@@ -84,8 +85,8 @@ impl LocalInstances {
         })
     }
 
-    /// The lane of the calling core, if the thread is one, and the counter for its slow runs, which the
-    /// copier lacks.
+    /// The local instance of the calling core, if the thread is one, and the counter for its slow runs, which
+    /// the copier lacks.
     fn here(&self) -> Option<(&LocalInstance, Option<&SlowRuns>)> {
         if self.closed.load(Relaxed) {
             return None;
@@ -111,20 +112,20 @@ impl LocalInstances {
         }
     }
 
-    /// Sets the callback for a request that finds the lanes unwatched. It must soon lead to a call of
-    /// [`LocalInstances::watch`]. Only the first callback is kept.
+    /// Sets the callback for a request that finds the local instances unwatched. It must soon lead to a call
+    /// of [`LocalInstances::watch`]. Only the first callback is kept.
     pub(crate) fn on_use(&self, call: impl Fn() + Send + Sync + 'static) {
         self.watch_signal.on_use(call);
     }
 
-    /// Returns, after a look, whether another one is needed soon. If not, the next request calls the
+    /// Returns, after a check, whether another one is needed soon. If not, the next request calls the
     /// callback.
     pub(crate) fn needs_check(&self) -> bool {
         self.watch_signal.needs_check(self.are_busy())
     }
 
-    /// Ends runs that take too long, and returns the lanes that need a new session. Must be called regularly
-    /// while the lanes are in use, but not by a request.
+    /// Ends runs that take too long, and returns the local instances that need a new session. Must be called
+    /// regularly while the local instances are in use, but not by a request.
     pub(crate) fn watch(&self, version: &ServedVersion) -> Vec<usize> {
         self.end_long_runs(version);
         if self.closed.load(SeqCst) {
@@ -146,7 +147,7 @@ impl LocalInstances {
         broken
     }
 
-    /// Runs even if the lanes are closed, because several cores may have been in such a run.
+    /// Runs even if the local instances are closed, because several cores may have been in such a run.
     fn end_long_runs(&self, version: &ServedVersion) {
         let max_run_time = version.plan.max_run_time();
         let is_over = |lane: &LocalInstance, limit| lane.slot.running_for().is_some_and(|time| time > limit);
@@ -209,7 +210,7 @@ impl LocalInstances {
         }
     }
 
-    /// Whether any lane has a request inside.
+    /// Whether any local instance has a request inside.
     pub(crate) fn are_busy(&self) -> bool {
         self.lanes.iter().any(LocalInstance::is_busy)
     }

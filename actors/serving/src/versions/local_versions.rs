@@ -46,7 +46,7 @@ impl LocalVersions {
         std::mem::take(&mut *self.called.lock())
     }
 
-    /// Tells the watchers that a version has failed or recovered.
+    /// Notifies the watchers that a version has failed or recovered.
     pub(crate) fn health_changed(&self) {
         self.health.send_replace(());
     }

@@ -1,4 +1,4 @@
-//! Keeps the versions that are loaded on this node alive, with a tree of actors, and judges their health.
+//! Supervises the versions that are loaded on this node with a tree of actors, and monitors their health.
 
 pub mod crashes;
 pub(super) mod example_input;

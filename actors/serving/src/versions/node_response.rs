@@ -1,4 +1,4 @@
-//! The answer to a request, with the node that gave it.
+//! A response, with the node that produced it.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ pub(crate) struct NodeResponse {
     /// `None` if the request is not ranked.
     pub(crate) list: Option<Arc<ServedList>>,
     pub(crate) by: NodeId,
-    /// The account of the run if it was on this node.
+    /// The timer of the run if it was on this node.
     pub(crate) account: Option<RequestTimer>,
     /// The version that answered in place of the chosen one.
     pub(crate) retried_on: Option<Arc<RoutedVersion>>,

@@ -35,7 +35,7 @@ pub(super) struct Opened {
     pub example: Option<Arc<CheckedRequest>>,
 }
 
-/// If the file cannot be read, opening it says why.
+/// If the file cannot be read, opening it reports the reason.
 pub(super) async fn kind_of(runtime: starling_engine::EngineContext, file: PathBuf) -> ModelKind {
     let kind = tokio::task::spawn_blocking(move || runtime.kind_of(&file).ok()).await;
     kind.ok().flatten().unwrap_or(ModelKind::Onnx)
@@ -88,7 +88,7 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
     plan.packages = session.packages().map(str::to_owned);
     plan.warnings = session.warnings().to_vec();
     plan.takes_probes = session.takes_probes();
-    // The document may come back while the version is loaded.
+    // The `Remote` document may be recreated while the version is loaded.
     let concurrency =
         |link: &RemoteLink| link.service().map_or(INSTANCES_MAX as usize, |it| it.concurrency());
     plan.remote = session.remote().map(|link| (link.clone(), concurrency(link)));
@@ -145,7 +145,7 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
     Ok(Opened { plan, session, device, max_batch, run_cost, lanes, one_row: times.one_row(), example })
 }
 
-/// Most rows that run together. The settings decide or, if they say nothing, the measurement.
+/// Maximum number of rows that run together. The settings decide or, if they set no limit, the measurement.
 fn max_batch(plan: &VersionPlan, measured_rows: usize) -> usize {
     match plan.settings.max_batch {
         _ if !plan.batching() => 1,

@@ -25,7 +25,7 @@ pub struct RequestTimer {
 }
 
 impl RequestTimer {
-    /// Opens the account of a request that came at `arrived`.
+    /// Starts the timer of a request that was received at `arrived`.
     pub(crate) fn open(
         version: Arc<ServedVersion>,
         arrived: Instant,
@@ -54,7 +54,7 @@ impl RequestTimer {
         }
     }
 
-    /// Counts the request. If it has run, but the caller cannot get the answer, it counts as a failure.
+    /// Counts the request. If it has run, but the caller cannot get the response, it counts as a failure.
     pub fn close<T>(account: Option<Self>, told: Result<T, InferError>) -> Result<T, InferError> {
         if let (Some(mut account), Err(error)) = (account, &told) {
             account.refused = Some(error.clone());

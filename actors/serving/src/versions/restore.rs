@@ -1,5 +1,5 @@
 //! Converts a checked request back to one for the wire. A full node forwards it to another node that has
-//! room.
+//! capacity.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use starling_tensors::packed::PACKED_PARAMETER;
 
 use crate::queue_policy::QueuePolicy;
 
-/// A request that fits its version, but for which the node has no room.
+/// A request that fits its version, but for which the node has no capacity.
 #[derive(Debug)]
 pub(crate) struct OverflowRequest {
     pub request: Arc<CheckedRequest>,

@@ -55,12 +55,12 @@ use crate::traffic::run_statistics::RunStatistics;
 const WATCH_PERIOD_MIN: Duration = Duration::from_millis(10);
 /// Applies if the settings of a version do not limit the time of a run.
 const MAX_RUN_TIME_DEFAULT: Duration = Duration::from_secs(30);
-/// Most instances per device. Settings beyond this limit, the next one and `MAX_BATCH_MAX` are mistakes, and would cost the
-/// node its memory.
+/// Maximum number of instances per device. Settings beyond this limit, the next one and `MAX_BATCH_MAX` are mistakes,
+/// and would cost the node its memory.
 pub const INSTANCES_MAX: u32 = 64;
-/// Most intra-op threads per session.
+/// Maximum number of intra-op threads per session.
 pub const THREADS_MAX: u32 = 256;
-/// Most bytes of a request that runs whole although it has more rows than the batch size.
+/// Maximum number of bytes of a request that runs unsplit although it has more rows than the batch size.
 const WHOLE_BYTES_MAX: usize = 4 << 20;
 /// One request runs and one is next. If more are in flight, some of them wait.
 const REQUESTS_PER_CORE: usize = 2;
@@ -85,7 +85,7 @@ pub(crate) struct VersionPlan {
     pub engine_note: Option<String>,
     /// Whether a Python model or its compiled form gives the outputs. Set by the actor of the version.
     pub keeps_lists: bool,
-    /// Those of the first session.
+    /// The warnings of the first session.
     pub warnings: Vec<String>,
     /// The packages that the first session of a Python model has loaded.
     pub packages: Option<String>,
@@ -160,7 +160,7 @@ impl VersionPlan {
     }
 
     /// Number of instances on each device. If instances share one session, the default is two: one runs while
-    /// the answers of the other are sent.
+    /// the responses of the other are sent.
     pub(crate) fn instances(&self) -> usize {
         if let Some((_, concurrency)) = self.remote {
             return concurrency;
@@ -229,7 +229,7 @@ impl VersionPlan {
 #[derive(Debug)]
 pub(crate) struct ServeError {
     pub error: InferError,
-    /// Set if another node may run the request, because there was no room for it here, or the version was
+    /// Set if another node may run the request, because there was no capacity for it here, or the version was
     /// unloaded before it ran.
     pub overflow: Option<OverflowRequest>,
 }
@@ -260,7 +260,7 @@ pub(crate) struct ServedVersion {
     pub max_batch: usize,
     /// Set if runs may have more rows than `max_batch`.
     run_cost: Option<Mutex<RunCost>>,
-    /// Most bytes of requests that run together; `None` if only their rows count.
+    /// Maximum number of bytes of requests that run together; `None` if only their rows count.
     max_batch_bytes: Option<usize>,
     pub extra_instances: Mutex<ExtraInstances>,
     pub statistics: RunStatistics,
@@ -342,7 +342,8 @@ impl ServedVersion {
         BatchLimits { max_rows, max_bytes: self.max_batch_bytes, max_delay }
     }
 
-    /// Most rows of this request that run at once. Copies keep their runs short, because requests wait for them.
+    /// Maximum number of rows of this request that run at once. Copies keep their runs short, because requests
+    /// wait for them.
     fn rows_at_once(&self, arrival: &Arrival) -> usize {
         let request = &arrival.request;
         match &self.run_cost {
@@ -362,7 +363,7 @@ impl ServedVersion {
         self.queue.record_run(took, measured);
     }
 
-    /// Answers a request. An error is counted here, an answer by its account. The request is checked before the future
+    /// Answers a request. An error is counted here, a response by its timer. The request is checked before the future
     /// is created, so that the future need not carry it unchecked.
     pub(crate) fn infer(
         &self,

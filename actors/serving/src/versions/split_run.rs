@@ -18,7 +18,7 @@ use crate::timed_response::TimedResponse;
 /// Number of parts of one request that wait or run at once, per instance. The next part is ready when one
 /// ends, yet a single request does not fill the queue.
 const PARTS_PER_INSTANCE: usize = 2;
-/// Most parts of one request. All their answers are kept until the last one arrives.
+/// Maximum number of parts of one request. All their responses are kept until the last one arrives.
 const PARTS_MAX: usize = 65_536;
 
 impl ServedVersion {
@@ -30,7 +30,7 @@ impl ServedVersion {
             && !self.concatenation_off.load(Relaxed)
     }
 
-    /// Refuses the request or answers it in parts, as the settings say. Only the first part is subject to
+    /// Refuses the request or answers it in parts, as the settings specify. Only the first part is subject to
     /// admission. If a part fails, the request fails. Then, or if the caller goes away, all parts leave the
     /// queue.
     pub(crate) async fn answer_oversize(
@@ -75,7 +75,7 @@ impl ServedVersion {
             .try_collect()
             .await?;
         let answer = self.put_together(answers, &part_rows)?;
-        // Time after the last answer counts towards the request.
+        // Time after the last response counts towards the request.
         Ok(within(answer.answered_at.saturating_duration_since(started), answer))
     }
 

@@ -56,7 +56,7 @@ pub(crate) enum SupervisorMessage {
     Loaded { key: VersionKey, loaded: Arc<LoadedVersion> },
     /// Replies when all requests that the version accepted are answered.
     Unload { key: VersionKey, reply: RpcReplyPort<()> },
-    /// Sent a while after versions came or went.
+    /// Sent a while after versions were loaded or unloaded.
     GiveBackMemory,
 }
 
@@ -70,7 +70,7 @@ pub(crate) struct LoadRequest {
     pub packages: Option<Arc<str>>,
     /// Whether the version may get another environment than its files describe.
     pub may_fall_back: bool,
-    /// Requests are waiting for the version, so loading it does not give way to other requests.
+    /// Requests are waiting for the version, so loading it does not yield to other requests.
     pub is_awaited: bool,
 }
 
@@ -86,7 +86,7 @@ pub(crate) struct SupervisorState {
     actors: HashMap<VersionKey, usize>,
     /// Callers that wait for a load.
     loading: HashMap<VersionKey, (ActorId, Vec<LoadReply>)>,
-    /// Whether `GiveBackMemory` is on its way.
+    /// Whether `GiveBackMemory` is already scheduled.
     memory_is_due: bool,
     vital: Option<Vital>,
 }
@@ -175,7 +175,7 @@ impl SupervisorState {
             waiting.push(reply);
             return;
         }
-        // A version that has failed makes room for the new attempt.
+        // A failed version is removed before the new attempt.
         self.take_out(&request.key, None);
         let LoadRequest {
             key,

@@ -29,7 +29,7 @@ pub(crate) async fn host_for_cores(cores: usize) -> VersionHost {
         .unwrap()
 }
 
-/// Runs the future on a thread that is core 0 of the data plane, beside the caller's runtime, as on a real
+/// Runs the future on a thread that is core 0 of the data plane, alongside the caller's runtime, as on a real
 /// node. That runtime needs several threads.
 pub(crate) async fn on_a_core<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> T {
     on_core(0, future).await

@@ -29,7 +29,7 @@ const RESTART_DELAY_MIN: Duration = Duration::from_millis(50);
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(10);
 /// Time after which a device that does not work is tried again, while others serve the version.
 const BROKEN_DEVICE_DELAY: Duration = Duration::from_secs(60);
-/// Most threads that may hang in a run before no more are started.
+/// Maximum number of threads that may hang in a run before no more are started.
 const ABANDONED_THREADS_MAX: usize = 4;
 /// Time between two checks of whether a draining version has answered all accepted requests.
 const DRAIN_LOOK_AGAIN: Duration = Duration::from_millis(5);
@@ -44,7 +44,7 @@ pub(crate) struct VersionArguments {
 }
 
 pub(crate) enum VersionMessage {
-    /// Opens the session, warms it, and starts the instances. Gives way to requests unless some await it.
+    /// Opens the session, warms it, and starts the instances. Yields to requests unless some await it.
     Load { is_awaited: bool },
     /// Starts an instance in place of one that ended on this device.
     Restart(Device),
@@ -159,8 +159,8 @@ impl VersionState {
         let key = plan.key.clone();
         // A failure ends the actor. The supervisor passes the reason on.
         let devices = plan.devices()?;
-        // Sessions that cannot be shared start threads or processes, which would be nice for as long as they
-        // live.
+        // Sessions that cannot be shared start threads or processes, which would keep the low priority for as
+        // long as they live.
         let starts_no_threads = plan.may_share_sessions(devices[0]);
         let open = move || open_on_any(&plan, &devices);
         let opened = if starts_no_threads && !is_awaited {
@@ -352,8 +352,8 @@ impl VersionState {
         if let Some(lanes) = &version.lanes {
             lanes.drain();
         }
-        // The instances have to stay, because requests that the lanes cannot run themselves still come to the
-        // queue. So do the parts of a large request, one after the other.
+        // The instances have to stay, because requests that the local instances cannot run themselves still
+        // come to the queue. So do the parts of a large request, one after the other.
         if version.in_flight() > 0 || version.lanes.as_ref().is_some_and(LocalInstances::are_busy) {
             myself.send_after(DRAIN_LOOK_AGAIN, || VersionMessage::Drain(None));
             return;
@@ -362,8 +362,8 @@ impl VersionState {
         self.finish_draining(myself);
     }
 
-    /// Ends runs that take too long, and replaces sessions that broke. While the lanes are in use, the check
-    /// is repeated soon.
+    /// Ends runs that take too long, and replaces sessions that broke. While the local instances are in use,
+    /// the check is repeated soon.
     async fn watch_lanes(&self, myself: &ActorRef<VersionMessage>) {
         let Phase::Served(version) = &self.phase else { return };
         let Some(lanes) = &version.lanes else { return };

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HealthRules {
-    /// Time without an answer after which a probe is sent.
+    /// Time without a response after which a probe is sent.
     pub probe_interval: Duration,
     /// Longest time that a request can be in flight, because its run is ended before.
     pub oldest_max: Duration,
@@ -13,7 +13,7 @@ pub(crate) struct HealthRules {
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct HealthSignals {
-    /// Time of the latest answer to any request.
+    /// Time of the latest response to any request.
     pub last_success: Option<Instant>,
     /// Age of the oldest request in flight.
     pub oldest: Option<Duration>,

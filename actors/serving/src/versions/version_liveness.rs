@@ -1,5 +1,5 @@
-//! Collects the signs that a loaded version works: the ages of its requests, its latest answer, and the probe
-//! that is sent if there are no requests.
+//! Collects the signs that a loaded version works: the ages of its requests, its latest response, and the
+//! probe that is sent if there are no requests.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
@@ -85,7 +85,7 @@ impl VersionLiveness {
         }
     }
 
-    /// Drops the caller's request that probes use, so that the next one takes its place. Returns whether there was one.
+    /// Drops the caller's request that probes use, so that the next one replaces it. Returns whether there was one.
     pub(crate) fn drop_borrowed(&self) -> bool {
         if self.borrowed.load().is_none() {
             return false;
@@ -139,7 +139,7 @@ impl VersionLiveness {
                 self.probe_has_worked.store(true, Relaxed);
                 Ok(())
             }
-            // The model works, whatever it thinks of the row.
+            // The model works, even if it declines the row.
             Ok(Err(InferError::Quoted(RunFault::Declined(_), _))) => Ok(()),
             Ok(Err(
                 InferError::InvalidArgument(_)

@@ -111,8 +111,8 @@ impl RunTimer<'_> {
 
 #[derive(Debug, Clone, Copy)]
 enum Clock {
-    /// CPU time of the thread, which stands still while other threads have the core. Under load, mostly long
-    /// runs are interrupted. By any other clock, many rows would therefore seem more expensive than few.
+    /// CPU time of the thread, which does not advance while other threads have the core. Under load, mostly
+    /// long runs are interrupted. By any other clock, many rows would therefore seem more expensive than few.
     OfThread,
     /// Time since this moment, for runs in which other threads take part.
     OnTheWall(Instant),

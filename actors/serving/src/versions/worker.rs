@@ -326,7 +326,7 @@ impl BatchWorker<'_> {
     }
 }
 
-/// A shared call lasts as long as one of its callers waits, and belongs to no trace.
+/// A shared call continues as long as one of its callers waits, and belongs to no trace.
 fn terms_of(jobs: &[QueuedRequest], taken: Instant, max_run_time: Duration) -> CallTerms {
     let deadlines: Option<Vec<Instant>> = jobs.iter().map(|job| job.limits.deadline).collect();
     let for_service = jobs.first().and_then(|job| job.for_service.as_deref());

@@ -157,7 +157,7 @@ impl<'a> Starling<'a> {
         self.bench.runtime.block_on(ask_once(&served.server, &signature))
     }
 
-    /// Starts an echo server that returns the recorded answer of this model.
+    /// Starts an echo server that returns the recorded response of this model.
     pub fn echo_of(&mut self, model: &str) -> Result<BaselineServer> {
         self.echo_with(model, "echo", &[])
     }

@@ -1,4 +1,4 @@
-//! A minimal tonic server that decodes each request, returns a recorded answer of a model, and does nothing
+//! A minimal tonic server that decodes each request, returns a recorded response of a model, and does nothing
 //! else. It measures the cost of gRPC on this machine.
 
 use std::io::Write;

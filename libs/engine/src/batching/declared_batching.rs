@@ -1,13 +1,13 @@
 //! Decides whether rows of different callers may share a call of a Python model. Pure.
 //!
-//! A trial on a few rows can show that code mixes rows, but never that it does not: `predict` may sort, group
-//! or fill them. So the model's process says whether it has a reason for doubt (`starling_runner/loaders/independence.py`), and
-//! only the version's settings can overrule that. The decision is made whenever the model is loaded, and is not
-//! stored, so it also applies to versions that earlier releases have registered as batchable.
+//! A trial on a few rows can show that code mixes rows, but never that it does not: `predict` may sort, group or fill
+//! them. So the model's process reports whether the model may mix rows (`starling_runner/loaders/independence.py`), and
+//! only the version's settings can overrule that. The decision is made whenever the model is loaded, and is not stored,
+//! so it also applies to versions that earlier releases have registered as batchable.
 
 use starling_domain::models::VersionSettings;
 
-/// Most rows in one call that the settings allow; `None` if they declare nothing about batches.
+/// Maximum number of rows in one call that the settings allow; `None` if they declare nothing about batches.
 pub fn declared_rows(settings: &VersionSettings) -> Option<u32> {
     match (settings.max_batch, settings.max_queue_delay_micros) {
         _ if settings.batching_disabled => None,
@@ -17,7 +17,7 @@ pub fn declared_rows(settings: &VersionSettings) -> Option<u32> {
     }
 }
 
-/// Says why requests are not batched and how to change that. `None` if there is no reason why the model
+/// Explains why requests are not batched and how to change that. `None` if there is no reason why the model
 /// `may_mix_rows`, or if the settings decide.
 pub fn notice(may_mix_rows: Option<&str>, settings: &VersionSettings) -> Option<String> {
     let reason = may_mix_rows?;

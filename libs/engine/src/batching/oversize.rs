@@ -1,4 +1,4 @@
-//! Divides a request with more rows than a run may have into parts, and joins their answers. Pure.
+//! Divides a request with more rows than a run may have into parts, and joins their responses. Pure.
 
 use std::ops::Range;
 
@@ -14,7 +14,7 @@ use crate::tensor::check::{CheckedInput, CheckedRequest, InputData};
 use crate::tensor::input_rules::{missing_parameter, missing_positions, parameters_json};
 use crate::tensor::respond::{EXTRA_PARAMETER, typed};
 
-/// As in the runner, for one call.
+/// The same limit that the Python runner applies to one call.
 const EXTRAS_MAX: usize = 64;
 
 /// A request that is being divided into parts.
@@ -77,7 +77,7 @@ impl<'a> SplitRequest<'a> {
             };
             CheckedInput { shape, elements: rows.len() * elements_per_row, data }
         };
-        // The answer to the first part becomes the answer to the whole request, and repeats the id.
+        // The response to the first part becomes the response to the whole request, and repeats the id.
         let id = if rows.start == 0 { whole.id.clone() } else { String::new() };
         let parameters = parameters_json(self.row_starts.len(), whole).map(|json| CheckedInput {
             shape: Vec::new(),
@@ -136,8 +136,8 @@ fn cut_typed(contents: &InferTensorContents, elements: &Range<usize>) -> InferTe
     }
 }
 
-/// Joins the answers to the parts, in order, by rows. The error names the output whose shape does not fit its
-/// part or the other parts.
+/// Joins the responses to the parts, in order, by rows. The error names the output whose shape does not fit
+/// its part or the other parts.
 pub fn join(
     mut parts: Vec<ModelInferResponse>,
     part_rows: &[usize],
@@ -175,7 +175,8 @@ pub fn join(
     Ok(whole)
 }
 
-/// Gives each part the extra outputs of all parts, in one order. Those that it lacked are missing in its rows.
+/// Gives each part the extra outputs of all parts, in one order. An output that a part did not have gets
+/// missing values in that part's rows.
 fn align_extras(parts: &mut [ModelInferResponse], part_rows: &[usize]) -> Result<(), JoinError> {
     let is_extra = |output: &&InferOutputTensor| output.parameters.contains_key(EXTRA_PARAMETER);
     let mut extras: Vec<InferOutputTensor> = Vec::new();
@@ -211,7 +212,7 @@ fn align_extras(parts: &mut [ModelInferResponse], part_rows: &[usize]) -> Result
     Ok(())
 }
 
-/// The positions of the missing strings of one output, in the whole answer.
+/// The positions of the missing strings of one output, in the whole response.
 fn join_missing(parts: &[ModelInferResponse], output: usize) -> Vec<usize> {
     let mut positions = Vec::new();
     let mut before = 0;

@@ -1,7 +1,7 @@
 //! Joins requests of one row into a request of many, and takes rows out of such a request and its response. Pure.
 //!
-//! All contents are raw. The positions of gaps follow their rows, and any other parameter of a tensor holds
-//! for each row.
+//! All contents are raw. The positions of missing values follow their rows, and any other parameter of a tensor
+//! holds for each row.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -19,7 +19,7 @@ use crate::{InferError, message_tensors};
 
 type Parameters = HashMap<String, InferParameter>;
 
-/// Where the rows of one tensor are.
+/// The layout of one tensor's rows.
 struct Column {
     raw: Bytes,
     /// The offset of each row, and the end of the last.
@@ -30,7 +30,8 @@ struct Column {
 }
 
 impl Column {
-    /// Takes the positions of gaps out of `parameters`. `None` unless the tensor has exactly these rows.
+    /// Takes the positions of missing values out of `parameters`. `None` unless the tensor has exactly these
+    /// rows.
     fn new(
         datatype: &str,
         shape: &[i64],
@@ -83,10 +84,11 @@ impl Column {
     }
 }
 
-/// Most bytes that repeating may add to a request.
+/// Maximum number of bytes that repeating may add to a request.
 const REPEATED_BYTES_MAX: usize = 64 << 20;
 
-/// The common number of rows of the inputs that count, if some have only one and the others have more.
+/// The row count to broadcast to, if some of the selected inputs have one row and the others share a larger
+/// count.
 pub fn rows_beside_single(
     request: &ModelInferRequest,
     counts: impl Fn(&InferInputTensor) -> bool,
@@ -99,7 +101,8 @@ pub fn rows_beside_single(
         .then_some(rows as usize)
 }
 
-/// Gives the wanted inputs that have one row so many copies of it. Malformed inputs are left for the version to describe.
+/// Broadcasts the selected single-row inputs to this number of rows. Malformed inputs are left for the version to
+/// report.
 pub fn repeat_single_rows(
     request: &mut ModelInferRequest,
     rows: usize,
@@ -160,7 +163,7 @@ fn put_back(
 
 /// A request whose inputs all have the same rows.
 pub struct RequestRows {
-    /// Without contents.
+    /// The request without its contents.
     frame: ModelInferRequest,
     columns: Vec<Column>,
 }
@@ -243,7 +246,7 @@ pub fn are_alike(one: &ModelInferRequest, other: &ModelInferRequest) -> bool {
     one.inputs.len() == other.inputs.len() && one.inputs.iter().zip(&other.inputs).all(is_alike)
 }
 
-/// Divides the requests at these places into lists that [`join`] takes, and leaves out those that are no single rows.
+/// Groups the requests at these indexes into lists that [`join`] accepts. Skips requests that are not a single row.
 pub fn alike_rows(requests: &[ModelInferRequest], places: impl Iterator<Item = usize>) -> Vec<Vec<usize>> {
     /// Only so many of the newest lists are searched.
     const KINDS_MAX: usize = 32;

@@ -7,25 +7,25 @@ use starling_tensors::elements::{Elements, float};
 
 use crate::tensor::columns_out::OutputColumn;
 
-/// Largest difference that counts as rounding, as a part of the largest number of an output. Kernels may sum
-/// in another order if the number of rows changes. The limit refers to the largest number, because sums that
-/// cancel out have larger errors of their own.
+/// Largest difference that counts as rounding, as a fraction of the largest number of an output. Kernels may
+/// sum in another order if the number of rows changes. The limit refers to the largest number, because sums
+/// that cancel out have larger errors of their own.
 const ROUNDING_MAX: f64 = 1e-5;
 /// The same limit for FP16 and BF16, which are rounded after every operator.
 const HALF_ROUNDING_MAX: f64 = 2e-2;
 /// Largest difference that counts as a loss of precision. Dynamic quantisation causes such a loss, because it
-/// takes its scale from the whole batch. Beyond this limit, rows change each other's answers.
+/// takes its scale from the whole batch. Beyond this limit, rows change each other's predictions.
 const SLIGHT_MAX: f64 = 0.1;
 
 #[derive(Debug, Clone, Copy, PartialEq, PartialOrd)]
 pub(crate) enum RowInfluence {
-    /// Each row gives the same output, whatever runs beside it.
+    /// Each row gives the same output, regardless of the other rows in the batch.
     Absent,
     /// No trial could show whether there is an effect.
     Unknown,
-    /// Numbers change by this part of the largest one.
+    /// Numbers change by this fraction of the largest one.
     Slight(f64),
-    /// Answers change, or an output does not have one entry per row.
+    /// Predictions change, or an output does not have one entry per row.
     Gross,
 }
 
@@ -71,7 +71,7 @@ impl RowInfluence {
         outputs.map(influence).fold(Self::Absent, Self::worse)
     }
 
-    /// Influence that changes numbers by this part of the largest one.
+    /// Influence that changes numbers by this fraction of the largest one.
     fn from_part(data_type: DataType, part: f64) -> Self {
         match part {
             part if part <= rounding_max(data_type) => Self::Absent,
@@ -92,9 +92,9 @@ impl RowInfluence {
         if other > self { other } else { self }
     }
 
-    /// Whether requests share runs, and a notice for the user who pushes the version. Settings that have no
-    /// meaning without shared runs say that rows may run together. They are believed unless a trial shows
-    /// other answers.
+    /// Whether requests may be batched, and a notice for the user who pushes the version. Settings that only
+    /// make sense with batching declare that rows may run together. They are trusted unless a trial shows
+    /// different predictions.
     pub(crate) fn lets_requests_share_runs(self, settings: &VersionSettings) -> (bool, Option<String>) {
         if settings.batching_disabled {
             return (self == Self::Absent, None);
@@ -153,7 +153,7 @@ fn on_output(
     }
 }
 
-/// Largest rounding error as a part of the largest number; 0 for types that are not rounded.
+/// Largest rounding error as a fraction of the largest number; 0 for types that are not rounded.
 fn rounding_max(data_type: DataType) -> f64 {
     match data_type {
         DataType::Fp32 | DataType::Fp64 => ROUNDING_MAX,

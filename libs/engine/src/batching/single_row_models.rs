@@ -1,6 +1,6 @@
-//! Runs the rows of a table together if a model declares a single answer, but gives one for each row. The
-//! first rows of the table show whether this is allowed: each must get the same answer as alone, to the last
-//! bit.
+//! Batches the rows of a table for a model that declares a single output row, but returns one per input row.
+//! The first rows of the table are a test: each must get bit for bit the same prediction as when it runs
+//! alone.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -33,13 +33,13 @@ impl RowBatching {
         Self(Mutex::new(Finding::Nothing))
     }
 
-    /// Returns false once a row has got another answer than alone.
+    /// Returns false once a row's prediction in a batch has differed from its prediction alone.
     pub(crate) fn are_allowed(&self) -> bool {
         *self.0.lock() != Finding::OtherAnswers
     }
 
-    /// Answers the rows of a request by calling `run`. An `InvalidArgument` asks for fewer rows; a single row
-    /// is always run.
+    /// Predicts the rows of a request by calling `run`. An `InvalidArgument` asks for fewer rows; a single
+    /// row is always run.
     pub(crate) fn answer(
         &self,
         inputs: &[TensorSpec],
@@ -173,8 +173,8 @@ mod tests {
         })
     }
 
-    /// Returns the answers to several rows, and whether more rows may run together. `model` computes the
-    /// answers from all values of a run.
+    /// Returns the predictions to several rows, and whether more rows may run together. `model` computes the
+    /// predictions from all values of a run.
     fn answer(
         together: &RowBatching,
         values: &[f32],

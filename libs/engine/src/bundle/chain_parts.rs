@@ -5,15 +5,15 @@ use std::path::{Path, PathBuf};
 use super::steps::{self, ListedStep};
 use super::{BundleError, IgnoreRules, ModelFiles, ModelKind, TextFiles};
 
-/// Most parts other than the pickles.
+/// Maximum number of parts other than the pickles.
 const MODELS_MAX: usize = 4;
 
 /// An ONNX file, a text model, a compiled file, or all pickles of a chain together.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ChainPart {
-    /// As the option `steps` has it.
+    /// The name as written in the option `steps`.
     pub name: String,
-    /// [`ModelKind::Python`] for the pickles. Other files in a step's folder have no say in it.
+    /// [`ModelKind::Python`] for the pickles. Other files in a step's folder do not affect it.
     pub kind: ModelKind,
     /// For the pickles, the version's folder.
     pub path: PathBuf,
@@ -40,7 +40,7 @@ impl ChainPart {
     }
 }
 
-/// Returns at least two parts, or none if the path is no chain. Blocking.
+/// Returns at least two parts, or none if the path is not a chain. Blocking.
 pub(crate) fn chain_parts(path: &Path) -> Result<Vec<ChainPart>, BundleError> {
     let steps = steps::of_folder(path, &IgnoreRules::new(path)?)?.unwrap_or_default();
     let mut parts = Vec::<ChainPart>::new();

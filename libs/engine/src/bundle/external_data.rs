@@ -9,7 +9,8 @@ use std::path::Path;
 use super::foreign_format::{HEAD_BYTES, recognise};
 use super::{BundleError, MEMBERS_MAX, NAME_BYTES_MAX};
 
-/// Most levels of nested graphs. A node's attribute may contain a graph. The runtime itself gives up earlier.
+/// Maximum number of levels of nested graphs. A node's attribute may contain a graph. The runtime itself
+/// gives up earlier.
 const DEPTH_MAX: usize = 100;
 
 /// A file with the data of external tensors.
@@ -17,7 +18,7 @@ const DEPTH_MAX: usize = 100;
 pub struct DataFile {
     /// Name of the first tensor that refers to the file.
     pub tensor: String,
-    /// Smallest size that the file must have, as far as the model says.
+    /// Smallest size that the file must have, according to the model.
     pub bytes_min: u64,
 }
 
@@ -58,7 +59,7 @@ const QUANTISING: &str = "DynamicQuantize";
 const NODE_INPUT: u64 = 1;
 const TENSOR_TYPE: u64 = 2;
 const FP16: u64 = 10;
-/// Most names that are kept of convolutions' inputs, and of FP16 tensors.
+/// Maximum number of names that are kept of convolutions' inputs, and of FP16 tensors.
 const NAMES_MAX: usize = 1 << 14;
 const TENSOR_NAME: u64 = 8;
 const TENSOR_EXTERNAL_DATA: u64 = 13;
@@ -74,8 +75,8 @@ pub fn external_data(file: &Path) -> Result<BTreeMap<String, DataFile>, BundleEr
     Ok(walk(file)?.found)
 }
 
-/// Whether texts or rows that run together change each other's answers, because the model quantises them by a
-/// scale that it takes from the whole run. Blocking; fails like [`external_data`].
+/// Whether texts or rows that run together change each other's predictions, because the model quantises them
+/// by a scale that it takes from the whole run. Blocking; fails like [`external_data`].
 pub(crate) fn quantises_while_running(file: &Path) -> Result<bool, BundleError> {
     Ok(walk(file)?.quantises)
 }

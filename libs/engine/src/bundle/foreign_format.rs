@@ -1,5 +1,5 @@
-//! Recognises files of other formats by their first bytes, and says how to push or convert them. Doubtful files
-//! are left to the code that reads the whole file.
+//! Recognises files of other formats by their first bytes, and explains how to push or convert them. Doubtful
+//! files are left to the code that reads the whole file.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use super::zip_names::zip_names;
 
 /// Length of the head that [`recognise`] takes.
 pub const HEAD_BYTES: usize = 4_096;
-/// Most characters of a text file that a message shows.
+/// Maximum number of characters of a text file that a message shows.
 const TEXT_CHARS_SHOWN: usize = 60;
 
 /// The advice for a PyTorch file, with the lines that load it.
@@ -44,12 +44,12 @@ const PICKLE: &str =
     "a Python pickle, as pickle and joblib write it; push that file itself, without ONNX around it";
 pub(super) const SAVED_MODEL: &str = "a TensorFlow SavedModel; make ONNX of its folder with \
      `python -m tf2onnx.convert --saved-model FOLDER --output model.onnx`";
-/// Beginning of the pointer that Git LFS puts in the place of a large file.
+/// Beginning of the pointer that Git LFS puts in place of a large file.
 pub(super) const LFS_POINTER: &[u8] = b"version https://git-lfs";
 const WEB_PAGE: &str = "a web page, perhaps one that asks for a login; download the file itself \
      (on Hugging Face its address has /resolve/ instead of /blob/)";
 
-/// Formats that begin with a word of their own. The protobuf of a model cannot begin with any of them.
+/// Formats that begin with a magic number. The protobuf of a model cannot begin with any of them.
 const BEGINNINGS: &[(&[u8], &str)] = &[
     (LFS_POINTER, "a pointer of Git LFS to the file; fetch that with `git lfs pull`"),
     (b"\x89HDF\r\n\x1a\n", KERAS),
@@ -63,12 +63,12 @@ const BEGINNINGS: &[(&[u8], &str)] = &[
     (b"\x78\x9c", PICKLE),
     (b"\x78\xda", PICKLE),
 ];
-/// Formats whose own word comes after four bytes.
+/// Formats whose magic number is at offset 4.
 const BEGINNINGS_AT_4: &[(&[u8], &str)] = &[
     (b"TFL3", "a TensorFlow Lite model; make ONNX of it with `python -m tf2onnx.convert --tflite FILE`"),
     (b"ORTM", "in ONNX Runtime's own format; push the .onnx file from which it was made"),
 ];
-/// Mark of pickles that `torch.save` wrote before it wrote ZIP archives.
+/// Magic number of pickles that `torch.save` wrote before it wrote ZIP archives.
 const PYTORCH_MAGIC: &[u8] = b"\x8a\x0al\xfc\x9cF\xf9 j\xa8P\x19";
 /// Longest header that safetensors allows.
 pub(super) const SAFETENSORS_HEADER_BYTES_MAX: u64 = 100_000_000;
@@ -106,13 +106,14 @@ pub(super) fn recognise_network(file: &Path, head: &[u8]) -> Option<String> {
     recognise(file, head).filter(|what| [PYTORCH, TORCH_SCRIPT, TORCH_EXPORT, KERAS].contains(&what.as_str()))
 }
 
-/// Whether `torch.save` wrote this pickle. From protocol 4 on, the length of a frame precedes the mark.
+/// Whether `torch.save` wrote this pickle. From protocol 4 on, the length of a frame precedes the magic
+/// number.
 pub(super) fn is_pytorch(pickle: &[u8]) -> bool {
     let offset = if pickle.get(2) == Some(&0x95) { 11 } else { 2 };
     pickle.get(offset..).is_some_and(|rest| rest.starts_with(PYTORCH_MAGIC))
 }
 
-/// Whether this is the head of an ordinary pickle with a tensor, which PyTorch stores with its mark.
+/// Whether this is the head of an ordinary pickle with a tensor, which PyTorch stores with its magic number.
 pub(super) fn is_pickle_with_tensor(head: &[u8]) -> bool {
     matches!(head, [0x80, 2..=5, ..]) && !is_pytorch(head) && holds(head, PYTORCH_MAGIC)
 }
@@ -140,8 +141,8 @@ fn is_safetensors(head: &[u8]) -> bool {
     rest.starts_with(b"{") && u64::from_le_bytes(*length) <= SAFETENSORS_HEADER_BYTES_MAX
 }
 
-/// A SavedModel begins with schema version 1 and a graph. In the place of the graph, a model has the name of
-/// its producer.
+/// A SavedModel begins with schema version 1 and a graph. At that position, an ONNX model has the name of its
+/// producer.
 fn is_saved_model(head: &[u8]) -> bool {
     let Some(graph) = head.strip_prefix(b"\x08\x01\x12") else { return false };
     let after_length = graph.iter().skip_while(|byte| **byte >= 0x80).nth(1);

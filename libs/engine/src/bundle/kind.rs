@@ -12,11 +12,11 @@ use crate::remote::REMOTE_FILE;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ModelKind {
-    /// ONNX Runtime. It also gets everything that no other engine knows, and says what is wrong with it.
+    /// ONNX Runtime. It also gets everything that no other engine knows, and reports what is wrong with it.
     Onnx,
-    /// A process of Python. Such a model is code.
+    /// A Python process. Loading such a model runs its code.
     Python,
-    /// ONNX Runtime behind a tokenizer: a model that reads texts, in a folder as Hugging Face has it.
+    /// ONNX Runtime behind a tokenizer: a text model in a Hugging Face folder.
     Text,
     /// The native engine, for a compiled model. [`Self::running`] also returns it for an XGBoost or LightGBM file.
     Trees,
@@ -48,7 +48,7 @@ impl ModelKind {
         if !parts.is_empty() {
             return Ok(Self::Chain { needs_python: parts.iter().any(ChainPart::is_pickles) });
         }
-        // Folders for texts may also have pickles, with the settings of the training.
+        // Text model folders may also contain pickles with the training settings.
         Ok(match PythonForm::new(path)? {
             Some(PythonForm::Code | PythonForm::MlFlow | PythonForm::Steps(_)) => Self::Python,
             _ if text_files::is_text_model(path) => Self::Text,
@@ -61,7 +61,7 @@ impl ModelKind {
         })
     }
 
-    /// Like [`Self::new`], but reads an XGBoost or LightGBM file to find out whether it runs without Python. A damaged
+    /// Like [`Self::new`], but reads an XGBoost or LightGBM file to find out whether it runs without Python. A corrupt
     /// file counts as [`Self::Trees`], which refuses it, unless other files come with it, because those may be code.
     /// `registered` is the signature of a stored version. Blocking.
     pub fn running(

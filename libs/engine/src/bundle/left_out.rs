@@ -1,15 +1,15 @@
-//! Recognises the folders that lie in a project without being part of it, whatever their names are.
+//! Recognises the folders that are in a project without being part of it, whatever their names are.
 
 use std::fmt;
 use std::path::Path;
 
-/// A data directory has one of these beside its lock.
+/// A data directory has one of these next to its lock.
 const OF_A_NODE: [&str; 3] = ["identity.json", "non-voting.json", "secret"];
 
-/// Each further kind would change the digests of folders that were pushed before.
+/// Kinds of excluded folders. Adding one would change the digests of folders that were pushed before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeftOut {
-    /// It may hold the cluster's secret, and the logged requests of all models.
+    /// A node's data directory. It may hold the cluster's secret, and the logged requests of all models.
     DataDirectory,
     Environment,
 }

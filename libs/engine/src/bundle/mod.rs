@@ -7,8 +7,8 @@
 //! golden/seven.json requests with the expected answers
 //! ```
 //!
-//! A model that reads texts has more files: see `text_files.rs`.
-//! Of a model of Python, all files are kept, under their own names.
+//! A text model has more files: see `text_files.rs`. A Python model keeps all its files, under their own
+//! names.
 //!
 //! The same files make the same tar, and so the same digest. A model can only refer to files inside its
 //! folder; all other references are refused. If the model itself is a link, the folder of its target is
@@ -57,15 +57,15 @@ pub use unpack::{is_bundle, is_unpacked_in, unpack};
 
 /// Name of the model in every bundle that is packed here.
 const MODEL: &str = "model.onnx";
-/// The code of a model of Python.
+/// The code of a Python model.
 const CODE: &str = "model.py";
 /// The file in a model's folder that holds its options, such as `pooling` or `engine`.
 pub const OPTIONS_FILE: &str = "starling.json";
 pub const GOLDEN_FOLDER: &str = "golden";
 const NO_MODEL: &str = "the folder has no model.onnx and no model.py";
-/// Most files in a bundle.
+/// Maximum number of files in a bundle.
 const MEMBERS_MAX: usize = 10_000;
-/// Most golden samples of a version. Each of them runs at every load.
+/// Maximum number of golden samples of a version. Each of them runs at every load.
 const GOLDEN_SAMPLES_MAX: usize = 100;
 /// Longest name of a file in a bundle, in bytes.
 const NAME_BYTES_MAX: usize = 1_024;
@@ -98,7 +98,7 @@ pub enum BundleError {
         /// End of the part that is not complete.
         part_end: u64,
     },
-    /// External data of a tensor is missing, or lies in a place that is not allowed.
+    /// External data of a tensor is missing, or is in a location that is not allowed.
     #[error("tensor '{tensor}' keeps its data in the file '{location}', {reason}")]
     ExternalData {
         /// Name of the first tensor that refers to the file.
@@ -116,7 +116,7 @@ pub enum BundleError {
         name: String,
         reason: String,
     },
-    /// No file can be identified as the model, or the bundle is damaged.
+    /// No file can be identified as the model, or the bundle is corrupt.
     #[error("{0}")]
     NoModel(String),
     /// Nothing at the top of a folder looks like a model. The text is empty, or has advice for a network's file.
@@ -152,7 +152,7 @@ impl ModelFiles {
     /// Blocking.
     ///
     /// # Errors
-    /// There is no model or more than one, or external data is missing or lies outside.
+    /// There is no model or more than one, or external data is missing or is outside.
     pub fn at(path: &Path) -> Result<Self, BundleError> {
         if path.is_dir() {
             let model = model_in(path)?;
@@ -182,8 +182,8 @@ impl ModelFiles {
         self.paths().map(size_of).sum()
     }
 
-    /// Finds an ONNX file with the external data beside it. If the file is a link, the data may lie beside
-    /// the link or beside its target. Blocking.
+    /// Finds an ONNX file with the external data next to it. If the file is a link, the data may be next to
+    /// the link or next to its target. Blocking.
     pub fn beside(model: &Path) -> Result<Self, BundleError> {
         let found = |model: &Path| {
             let external = check_external_data(model, Some(folder_of(model)))?;
@@ -229,7 +229,7 @@ fn model_in(folder: &Path) -> Result<PathBuf, BundleError> {
     }
 }
 
-/// Says what the user may have meant by a folder without a model. Empty if nothing is recognised.
+/// A hint about the contents of a folder that has no model. Empty if nothing is recognised.
 fn what_is_there(folder: &Path) -> String {
     if folder.join("saved_model.pb").is_file() {
         return format!("; it is {SAVED_MODEL}");
@@ -323,7 +323,7 @@ fn check_external_data(model: &Path, folder: Option<&Path>) -> Result<Vec<PathBu
     Ok(files)
 }
 
-/// Finds a file inside the folder. If the file is a link, its target may also lie beside the target of the
+/// Finds a file inside the folder. If the file is a link, its target may also be next to the target of the
 /// model's own link, because the cache of Hugging Face keeps both in one folder under other names.
 fn lies_with(model: &Path, folder: &Path, path: &Path) -> Result<PathBuf, String> {
     let missing = |_| format!("which is not in the folder of the model: '{}' is missing", path.display());

@@ -12,7 +12,7 @@ pub struct NestedFile {
     /// Relative to the project's folder.
     pub name: String,
     pub size_bytes: u64,
-    /// Whether `MLmodel` lies beside it, which may say that it is called in another way than a plain pickle.
+    /// Whether `MLmodel` is next to it, which may specify that it is called differently from a plain pickle.
     pub is_of_mlflow: bool,
 }
 

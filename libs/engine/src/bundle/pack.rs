@@ -27,9 +27,9 @@ pub struct Contents {
 }
 
 impl Contents {
-    /// Collects an ONNX file with the external data beside it, or the files of a folder, and golden samples.
-    /// Other files in the folder are left out, unless
-    /// it is a Python model. `.starlingignore` leaves out more. Blocking.
+    /// Collects an ONNX file with the external data next to it, or the files of a folder, and golden samples.
+    /// Other files in the folder are left out, unless it is a Python model. `.starlingignore` leaves out
+    /// more. Blocking.
     ///
     /// # Errors
     /// Fails like [`ModelFiles::at`], and if two golden samples have the same name.
@@ -144,15 +144,15 @@ impl Contents {
         self.members.keys().filter(|name| Path::new(name).starts_with(GOLDEN_FOLDER)).count()
     }
 
-    /// Adds rows of the input for a Python model, in the place of those that the folder has. The name is
+    /// Adds rows of the input for a Python model, replacing those that the folder has. The name is
     /// `sample.json` or one of [`SAMPLE_TABLES`].
     pub fn add_sample(&mut self, name: &str, file: &Path) {
         self.members.retain(|known, _| known != "sample.json" && !SAMPLE_TABLES.contains(&known.as_str()));
         self.members.insert(name.to_owned(), file.to_owned());
     }
 
-    /// Adds the predictions that the training has made for the sample, in the place of those that the folder has. The
-    /// name is one of [`prediction_tables`].
+    /// Adds the predictions that the training has made for the sample, replacing those that the folder has. The name
+    /// is one of [`prediction_tables`].
     pub fn add_sample_predictions(&mut self, name: &str, file: &Path) {
         prediction_tables().for_each(|known| drop(self.members.remove(&known)));
         self.members.insert(name.to_owned(), file.to_owned());

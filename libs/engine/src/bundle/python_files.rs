@@ -1,5 +1,4 @@
-//! Lists the files that belong to a model of Python: all of its folder, except for those that tools leave
-//! there.
+//! Lists the files that belong to a Python model: all of its folder, except for those that tools leave there.
 
 use std::collections::BTreeMap;
 use std::fs;

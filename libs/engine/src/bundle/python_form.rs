@@ -1,4 +1,4 @@
-//! Recognises models of Python: folders with code, models of MLflow, and files of libraries.
+//! Recognises Python models: folders with code, MLflow models, and files saved by ML libraries.
 
 use std::fs::File;
 use std::io::Read;
@@ -37,7 +37,7 @@ pub(crate) enum Library {
 }
 
 impl Library {
-    /// As the runner knows it.
+    /// The name that the Python runner uses.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Joblib => "joblib",
@@ -49,7 +49,7 @@ impl Library {
 }
 
 impl PythonForm {
-    /// Returns `None` if the file or folder is no model of Python. Blocking.
+    /// Returns `None` if the file or folder is not a Python model. Blocking.
     pub(crate) fn new(path: &Path) -> Result<Option<Self>, BundleError> {
         if !path.is_dir() {
             let library = library_of_any(path)?;
@@ -60,7 +60,8 @@ impl PythonForm {
             let saved = Vec::from_iter(steps.into_iter().filter_map(ListedStep::into_saved));
             return Ok((!saved.is_empty()).then_some(Self::Steps(saved)));
         }
-        // Folders with this name were pushed before any code was run. They stay what they were.
+        // Folders with this file could be pushed before Python models were supported, so they remain ONNX
+        // models.
         if ignored.keeps(path, &path.join(MODEL)) {
             return Ok(None);
         }
@@ -70,7 +71,7 @@ impl PythonForm {
         }
         let has_onnx = !files_with_extension(path, "onnx")?.is_empty();
         let code = path.join(CODE);
-        // Beside a model of ONNX, the script that made it may have this name.
+        // Next to an ONNX model, this file may be the script that exported it.
         if ignored.keeps(path, &code) && (!has_onnx || has_predict(&code)?) {
             return Ok(Some(Self::Code));
         }
@@ -83,7 +84,7 @@ pub fn has_saved_model(folder: &Path) -> bool {
     matches!(PythonForm::new(folder), Ok(Some(PythonForm::File(..) | PythonForm::Steps(_))))
 }
 
-/// Tells of a `model.py` in the folder that looks like a model, and is none. `None` if there is none. Blocking.
+/// Returns a warning if the folder has a `model.py` that looks like a model but is not used. Blocking.
 pub fn unused_code(folder: &Path) -> Option<&'static str> {
     let code = folder.join(CODE);
     let ignored = IgnoreRules::new(folder).unwrap_or_default();
@@ -154,7 +155,7 @@ fn is_skops(file: &Path) -> bool {
     zip_names(file).iter().any(|name| name == "schema.json")
 }
 
-/// Like [`library_of`], and also knows the pickles that their first bytes do not show.
+/// Like [`library_of`], and also recognises pickles that cannot be identified by their first bytes.
 pub(super) fn library_of_any(file: &Path) -> Result<Option<Library>, BundleError> {
     Ok(library_of(file)?
         .or_else(|| (is_compressed_pickle(file) || is_skops(file)).then_some(Library::Joblib)))
@@ -188,7 +189,8 @@ fn has_predict(code: &Path) -> Result<bool, BundleError> {
     Ok(lines.any(|line| line.starts_with(b"def predict(") || line.starts_with(b"predict =")))
 }
 
-/// MLflow lists the libraries that can load a model as flavors. One of ONNX has the file beside it.
+/// MLflow lists the libraries that can load a model as flavors. The ONNX flavor has its file in the same
+/// folder.
 fn has_onnx_flavor(description: &Path) -> Result<bool, BundleError> {
     let text = head(description, CODE_BYTES_MAX)?;
     Ok(text.split(|byte| *byte == b'\n').any(|line| line.trim_ascii_end() == b"  onnx:"))

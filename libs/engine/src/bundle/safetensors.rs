@@ -1,4 +1,4 @@
-//! Reads the headers of safetensors files: which tensors they have, and where these lie. The tensors themselves
+//! Reads the headers of safetensors files: which tensors they have, and where these are. The tensors themselves
 //! stay in the files.
 
 use std::collections::HashMap;
@@ -16,7 +16,7 @@ use super::foreign_format::SAFETENSORS_HEADER_BYTES_MAX;
 /// Length of the number at the beginning of the file, which is the length of the header.
 const LENGTH_BYTES: u64 = 8;
 
-/// The tensors of a file, or of all shards of a model. None of them is cut off.
+/// The tensors of a file, or of all shards of a model. None of them is truncated.
 #[derive(Debug)]
 pub(crate) struct SafeTensors {
     /// The folder of the files themselves, even if links led to them.
@@ -35,7 +35,7 @@ pub(crate) struct StoredTensor {
     pub length_bytes: u64,
 }
 
-/// An entry of the header. The notes of the file are the only entry without these fields.
+/// An entry of the header. The file's metadata is the only entry without these fields.
 #[derive(Deserialize)]
 struct Entry {
     dtype: Option<String>,

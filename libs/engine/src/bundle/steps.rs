@@ -11,20 +11,20 @@ use super::{BundleError, ChainPart, IgnoreRules, Library, ModelKind, OPTIONS_FIL
 use crate::native::compiled_file::is_compiled_file;
 
 pub const STEPS_OPTION: &str = "steps";
-/// Steps without a file, which say in which form the next step was trained.
+/// Steps without a file, which specify the matrix format that the next step was trained on.
 const FORM_STEPS: [&str; 2] = ["dense", "sparse"];
 /// Begins the step that turns a score into a label.
 const THRESHOLD: &str = "threshold=";
 const STEPS_MAX: usize = 64;
-/// Most files that a refusal lists.
+/// Maximum number of files that a refusal lists.
 const LISTED_MAX: usize = 12;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Step {
     /// Its name in the model's folder. Empty for a word such as `dense`, which is the key then.
     file: String,
-    /// The key or the index of the estimator, if the file holds a dict or a tuple. Only the runner can tell whether an
-    /// `@` is part of it.
+    /// The key or the index of the estimator, if the file holds a dict or a tuple. Only the runner can determine
+    /// whether an `@` is part of it.
     key: Option<String>,
     /// The columns that it replaces, with `+` between them.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -64,8 +64,8 @@ pub fn is_word_step(step: &str) -> bool {
     FORM_STEPS.contains(&step) || step.starts_with(THRESHOLD)
 }
 
-/// Splits `FILE#KEY` or `FILE@COLUMNS` before the sign. The name of a file may have both signs too, so `is_file` decides;
-/// `None` if it accepts no beginning.
+/// Splits `FILE#KEY` or `FILE@COLUMNS` before the separator. The name of a file may have both characters too, so
+/// `is_file` decides; `None` if it accepts no prefix.
 pub fn split_step(step: &str, is_file: impl Fn(&str) -> bool) -> Option<(&str, &str)> {
     let at_signs =
         ['#', '@'].into_iter().flat_map(|sign| step.match_indices(sign)).map(|(at, _)| step.split_at(at));

@@ -74,7 +74,7 @@ fn equal_contents_make_equal_tars_whatever_their_times_and_names() {
     File::open(second.path().join("model.onnx")).unwrap().set_modified(later).unwrap();
     fs::rename(second.path().join("model.onnx"), second.path().join("net.onnx")).unwrap();
     assert_eq!(packed(first.path(), &[]), packed(second.path(), &[]));
-    // A file with its data beside it gives the same tar as their folder.
+    // A file with its data next to it gives the same tar as their folder.
     assert_eq!(packed(&second.path().join("net.onnx"), &[]), packed(first.path(), &[]));
 }
 
@@ -222,7 +222,7 @@ fn a_model_of_links_into_the_cache_of_hugging_face_is_as_good_as_a_copy() {
     symlink(&snapshot, &link).unwrap();
     assert_eq!(packed(&link, &[]), expected);
 
-    // Data that does not lie beside the model's own file is still refused.
+    // Data that is not next to the model's own file is still refused.
     let elsewhere = tempfile::NamedTempFile::new().unwrap();
     fs::remove_file(snapshot.join("weights/w.bin")).unwrap();
     symlink(elsewhere.path(), snapshot.join("weights/w.bin")).unwrap();

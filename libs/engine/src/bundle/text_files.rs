@@ -1,5 +1,4 @@
-//! Finds the files of a model that reads texts. They lie in a folder as Hugging Face and
-//! sentence-transformers save it:
+//! Finds the files of a text model. They are in a folder as Hugging Face and sentence-transformers save it:
 //!
 //! ```text
 //! config.json            kind of the model
@@ -10,7 +9,7 @@
 //! ```
 //!
 //! A folder must keep its digest from release to release, or `starling apply` would take it for a changed file. So a
-//! further file may join the bundle only if it changes the answers.
+//! further file may join the bundle only if it changes the predictions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -42,7 +41,7 @@ const SHARD_INDEX: &str = "model.safetensors.index.json";
 /// Early versions of sentence-transformers put these words in the name of `sentence_bert_config.json`.
 const EARLY_CONFIG_KINDS: [&str; 6] =
     ["roberta", "distilbert", "camembert", "albert", "xlm-roberta", "xlnet"];
-/// The special tokens that a list of words has by default.
+/// The special tokens that a vocabulary file has by default.
 const BERT_TOKENS: [(&str, &str); 5] = [
     ("cls_token", "[CLS]"),
     ("sep_token", "[SEP]"),
@@ -54,7 +53,7 @@ const BERT_TOKENS: [(&str, &str); 5] = [
 const GRAPHS_FOLDER: &str = "onnx";
 /// Weights in formats that are not read here.
 const OTHER_WEIGHTS: [&str; 2] = ["pytorch_model.bin", "pytorch_model.bin.index.json"];
-/// Largest file beside the weights. Tokenizers for many languages take 17 MiB.
+/// Largest file other than the weights. Tokenizers for many languages take 17 MiB.
 const TEXT_BYTES_MAX: u64 = 64 << 20;
 
 /// The files of one model, after all checks.
@@ -72,7 +71,7 @@ impl TextFiles {
     /// Blocking.
     ///
     /// # Errors
-    /// A file is a link that leads out of the folder, or is not all there, or there are no weights.
+    /// A file is a link that leads out of the folder, or is incomplete, or there are no weights.
     pub(crate) fn at(path: &Path) -> Result<Self, BundleError> {
         let Some(TextFolder { folder, encoder, graph }) = TextFolder::new(path) else {
             return Err(BundleError::NoModel("a model that reads texts is a folder".to_owned()));
@@ -130,7 +129,7 @@ impl TextFiles {
     }
 }
 
-/// Whether the path is a model that reads texts: its folder, or a graph in the folder `onnx` of it. Blocking.
+/// Whether the path is a text model: its folder, or a graph in the folder `onnx` of it. Blocking.
 pub(super) fn is_text_model(path: &Path) -> bool {
     let Some(TextFolder { folder, encoder, graph }) = TextFolder::new(path) else { return false };
     let Some(config) = json_if_valid::<Config>(&encoder.join(CONFIG)) else { return false };
@@ -159,7 +158,7 @@ pub(super) fn unsupported_first_module(folder: &Path) -> Option<String> {
     (class != "Transformer").then(|| class.to_owned())
 }
 
-/// The folder that a path stands for, and the graph in it.
+/// The folder that a path refers to, and the graph in it.
 struct TextFolder {
     folder: PathBuf,
     /// The folder with `config.json`. Early versions of sentence-transformers used a subfolder, `0_Transformer`.
@@ -169,7 +168,7 @@ struct TextFolder {
 }
 
 impl TextFolder {
-    /// Returns `None` for a file that is not in a folder `onnx`. It is served as it is, whatever lies beside
+    /// Returns `None` for a file that is not in a folder `onnx`. It is served as it is, whatever is next to
     /// it.
     fn new(path: &Path) -> Option<Self> {
         let (folder, graph) = if path.is_dir() {
@@ -240,7 +239,7 @@ fn shard_names(index: &Path) -> Result<BTreeSet<String>, String> {
     Ok(names)
 }
 
-/// Files beside `config.json` that decide how a folder is served.
+/// Files next to `config.json` that decide how a folder is served.
 #[derive(Debug, Clone, Copy)]
 struct Found {
     graph: bool,
@@ -249,7 +248,7 @@ struct Found {
     modules: bool,
 }
 
-/// Fields of `config.json` that tell models for texts from others.
+/// Fields of `config.json` that distinguish text models from others.
 #[derive(Deserialize)]
 struct Config {
     architectures: Option<Vec<String>>,
@@ -262,7 +261,7 @@ impl Config {
         let architecture = self.architectures.as_ref().and_then(|all| all.first());
         let is_one =
             |kinds: &[&str]| architecture.is_some_and(|name| kinds.iter().any(|kind| name.ends_with(kind)));
-        // A graph of such a model gives words, unless it was made for sentence-transformers.
+        // A graph of such a model predicts tokens, unless it was made for sentence-transformers.
         let is_encoder = if found.modules {
             true
         } else if is_one(&["ForMaskedLM", "ForPreTraining"]) {

@@ -54,7 +54,7 @@ impl Link {
         required.into_iter().map(bind).collect::<Result<_, _>>().map(Self)
     }
 
-    /// Makes the request for the next part. No error has a value.
+    /// Makes the request for the next part. Errors contain no request values.
     pub(super) fn request(
         &self,
         outputs: &[OutputColumn],

@@ -23,7 +23,7 @@ use crate::tensor::input_rules::InputRules;
 use crate::tensor::scores;
 use crate::trial;
 
-/// Begins the engine note of a chain.
+/// Prefix of a chain's engine note.
 pub const CHAIN_NOTE: &str = "steps ";
 
 pub(crate) struct ChainSession {
@@ -43,7 +43,7 @@ pub(crate) struct ChainSession {
 pub(crate) struct OpenPart {
     pub part: ChainPart,
     pub session: ModelSession,
-    /// From the previous part; empty for the first.
+    /// The link from the previous part; empty for the first.
     link: Link,
 }
 

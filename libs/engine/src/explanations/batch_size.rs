@@ -13,7 +13,7 @@ const EXTRA_TIME_MAX: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct GrowingBatch {
-    /// Most rows of the next call.
+    /// Maximum number of rows of the next call.
     pub rows: usize,
     /// Rows of the largest call that has succeeded.
     proven_rows: usize,

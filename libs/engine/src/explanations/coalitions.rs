@@ -1,18 +1,18 @@
-//! Shares out what a model's answer owes to its inputs, from the worth of coalitions of them. Pure.
+//! Computes Shapley values for any model, from the values of coalitions of its inputs. Pure.
 //!
-//! With few inputs, all coalitions are tried, and the values are exact. Otherwise, inputs join one by one in
-//! an order that is drawn, and then in the opposite order. The mean over such pairs comes close to the exact
-//! values, and the differences between the pairs show how close.
+//! With few inputs, all coalitions are evaluated, and the result is exact. Otherwise permutations of the
+//! inputs are sampled, each paired with its reverse. The mean over these pairs approximates the exact values,
+//! and their variance estimates the error.
 
 use super::shares::ShapleyWeights;
 
-/// With more inputs, orders are drawn.
+/// With more inputs, permutations are sampled.
 const ALL_TRIED_MAX: usize = 10;
-/// Most pairs of orders that are drawn. The error that remains hardly matters.
+/// Maximum number of pairs of permutations that are sampled. The error that remains hardly matters.
 const PAIRS_MAX: usize = 20;
-/// Fewest pairs that show how large the error is.
+/// Minimum number of pairs for estimating the error.
 const PAIRS_MIN: usize = 10;
-/// Most rows that the model answers for one explanation.
+/// Maximum number of rows that the model predicts for one explanation.
 const ROWS_MAX: usize = 1 << 17;
 /// The stated error, in standard errors of the mean. Of 1,000 values, fewer than one is further from the exact
 /// one, even with the fewest pairs.
@@ -21,32 +21,32 @@ const STANDARD_ERRORS: f64 = 5.0;
 /// For each input, whether it is in the coalition.
 pub(super) type Coalition = Vec<bool>;
 
-/// The factors of one number, without their names.
+/// The SHAP values of one output value, without their names.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct ShapValues {
-    /// Worth of the coalition without inputs.
+    /// Value of the empty coalition.
     pub base: f64,
-    /// By place of the factor.
+    /// Indexed by factor.
     pub values: Vec<f64>,
     pub error: Option<f64>,
 }
 
-/// The orders in which many inputs join.
+/// The permutations that are sampled if there are many inputs.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Draws {
     pub pairs: usize,
     pub seed: u64,
 }
 
-/// Returns the number of pairs of orders for an explanation, or `None` if it would need too many rows.
+/// Returns the number of pairs of permutations for an explanation, or `None` if it would need too many rows.
 pub(super) fn pairs_for(inputs: usize, background_rows: usize) -> Option<usize> {
     let rows_of_a_pair = 2 * inputs.max(1) * background_rows.max(1);
     let pairs = (ROWS_MAX / rows_of_a_pair).min(PAIRS_MAX);
     (pairs >= PAIRS_MIN).then_some(pairs)
 }
 
-/// Shares out the worth of all inputs. `factors` has the place of each input's factor, of which there are
-/// `count`. `worth` returns a number for each coalition.
+/// Computes the Shapley values. `factors` maps each input to the index of its factor, of which there are
+/// `count`. `worth` returns the value of each coalition.
 pub(super) fn share_out<E>(
     factors: &[usize],
     count: usize,
@@ -125,7 +125,7 @@ fn draw_orders<E>(
     Ok(ShapValues { base, values, error: Some(STANDARD_ERRORS * largest.sqrt()) })
 }
 
-/// The coalitions in which the inputs join in this order, without the empty and the whole one.
+/// The coalitions in which the inputs join in this order, without the empty and the full one.
 fn growing(order: &[usize]) -> Vec<Coalition> {
     let mut coalition = vec![false; order.len()];
     let joined = order.iter().take(order.len() - 1).map(|input| {
@@ -135,7 +135,7 @@ fn growing(order: &[usize]) -> Vec<Coalition> {
     joined.collect()
 }
 
-/// `SplitMix64`. Its numbers never change, so the same question has the same answer in every release.
+/// `SplitMix64`. Its numbers never change, so an explanation is the same in every release.
 #[derive(Debug)]
 pub(super) struct Random(pub u64);
 
@@ -168,7 +168,8 @@ mod tests {
 
     use super::*;
 
-    /// Shares out a game in which each input is worth something alone, and three neighbours more together.
+    /// Computes the Shapley values of a game in which each input has its own value, and three neighbours add
+    /// more together.
     fn play(alone: &[f64], together: f64, factors: &[usize], seed: u64) -> ShapValues {
         let worth = |coalition: &Coalition| {
             let neighbours = coalition.windows(3).filter(|three| three.iter().all(|is_member| *is_member));

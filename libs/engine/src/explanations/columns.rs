@@ -10,7 +10,7 @@ use super::{ExplainerError, Groups};
 /// The columns of a background, which are the elements of its inputs side by side.
 #[derive(Debug, Default)]
 pub(super) struct Columns {
-    /// Place of each column's factor in `names`.
+    /// Index of each column's factor in `names`.
     pub factors: Vec<usize>,
     pub names: Vec<String>,
     /// Required inputs that the background lacks.

@@ -9,8 +9,8 @@ use starling_tensors::{bytes_elements, cast};
 
 use crate::tensor::input_rules::InputRules;
 
-/// Fits a request with raw contents to a model that may take no gaps. Such a model gets empty strings for missing
-/// ones, and rows that lack an integer or a boolean are left out: another version has answered them.
+/// Fits a request with raw contents to a model that may take no missing values. Such a model gets empty strings
+/// for missing ones, and rows that lack an integer or a boolean are left out: another version has answered them.
 pub fn fit_gaps(mut rows: ModelInferRequest, signature: &Signature, rules: &InputRules) -> ModelInferRequest {
     if rules.is_table {
         return rows;

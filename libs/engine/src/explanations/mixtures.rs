@@ -18,17 +18,17 @@ use crate::tensor::respond::{CLASSES_PARAMETER, class_names};
 
 /// Largest size of the inputs of one call of a Python model.
 const BATCH_BYTES_MAX: usize = 16 << 20;
-/// Rows that are drawn from each batch, and from all batches of an explanation, to be repeated.
+/// Rows that are sampled from each batch, and from all batches of an explanation, to be repeated.
 const REPEATS_PER_BATCH: usize = 16;
 const REPEATS_MAX: usize = 256;
-/// A repeated row may differ by this part of the range of all results, plus this part of the largest one.
-/// Libraries round differently for different numbers of rows.
+/// A repeated row may differ by this fraction of the range of all results, plus this fraction of the largest
+/// one. Libraries round differently for different numbers of rows.
 const TOLERANCE_OF_RANGE: f64 = 1e-3;
 const TOLERANCE_OF_LARGEST: f64 = 1e-5;
 
 /// Runs the model for explanations.
 pub struct ModelRunner<'a> {
-    /// Most rows in a call. Python models get larger batches; see [`GrowingBatch`].
+    /// Maximum number of rows in a call. Python models get larger batches; see [`GrowingBatch`].
     pub rows_max: usize,
     /// Time after which a call is ended by force.
     pub call_time_max: Duration,
@@ -64,7 +64,7 @@ struct Repeat {
     value: f64,
 }
 
-/// Returns the number of pairs of orders that are drawn against a background.
+/// Returns the number of pairs of permutations that are sampled against a background.
 pub(super) fn pairs(columns: &Columns, background: &InputRows) -> Result<usize, ExplainerError> {
     let columns = columns.names.len();
     let rows = background.rows;

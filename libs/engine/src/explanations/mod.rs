@@ -1,13 +1,13 @@
-//! Factors: how far each input of a row moved the model's answer away from the mean answer to other rows, the
-//! background.
+//! Computes SHAP values (factors): how far each input of a row moved the prediction away from the mean
+//! prediction for the background data.
 //!
-//! They are Shapley values. A set of inputs is worth the mean answer to rows that take these inputs from the
-//! explained row, and the others from each row of the background. So the factors add up to the answer minus
-//! the mean answer to the background.
+//! The value of a set of inputs is the mean prediction for rows that take these inputs from the explained
+//! row, and the others from each background row. So the factors add up to the prediction minus the mean
+//! prediction for the background.
 //!
 //! ```text
 //! trees         exactly, from the splits in the model's file  trees/
-//! other models  from their answers to mixtures of rows        mixtures.rs, coalitions.rs
+//! other models  from predictions for mixtures of rows         mixtures.rs, coalitions.rs
 //! ```
 
 mod batch_size;
@@ -102,7 +102,7 @@ impl FactorSign {
     }
 }
 
-/// Explains the answers of one version against one background.
+/// Explains the predictions of one version against one background.
 #[derive(Debug)]
 pub struct Explainer {
     signature: Signature,
@@ -120,28 +120,28 @@ pub struct Explainer {
     pub halted: Mutex<Option<String>>,
 }
 
-/// The number of an answer that is explained.
+/// The output value that is explained.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExplainedOutput {
     pub output: String,
-    /// Place in the row of the output, counted from 0. For probabilities, this is the class.
+    /// Index in the row of the output, counted from 0. For probabilities, this is the class.
     pub element: usize,
     /// Name of that class, if the model names its classes.
     pub class: Option<String>,
 }
 
-/// The number that the factors of an answer add up to.
+/// The scale on which the factors of a prediction add up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scale {
-    /// The number in the answer.
+    /// The output value itself.
     Answer,
-    /// The logarithm of the odds, of which the model makes the probability in the answer.
+    /// The log-odds, from which the model computes the probability.
     LogOdds,
     /// The raw score of trees before another link function, such as softmax or the exponential of a Poisson model.
     Score,
 }
 
-/// How far an input, or a group of them, moved the answer.
+/// How far an input, or a group of them, moved the prediction.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Factor {
     /// Name of the input or the group. Elements of an input are counted from 1: `x[3]`.
@@ -163,7 +163,7 @@ pub struct Attribution {
     pub error: Option<f64>,
 }
 
-/// Reason why the answers of a version cannot be explained.
+/// Reason why the predictions of a version cannot be explained.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ExplainerError {
     #[error("the model reads texts, whose words have no factors yet")]
@@ -192,7 +192,8 @@ pub enum ExplainerError {
 
 impl Explainer {
     /// Reads the trees of the model, if it has any and its inputs reach them unchanged, and tries whether they
-    /// give the model's answers. Otherwise, answers will be explained by more runs of the model. Blocking.
+    /// give the model's predictions. Otherwise, predictions will be explained by more runs of the model.
+    /// Blocking.
     pub fn open(
         runtime: &EngineContext,
         path: &Path,
@@ -270,8 +271,8 @@ impl Explainer {
         &self.columns.left_out
     }
 
-    /// Explains each row of a request. The same row and `seed` have the same factors; further rows count the
-    /// seed up. The request, and those that the runner gets, have the form that the model takes.
+    /// Explains each row of a request. The same row and `seed` have the same factors; further rows increment
+    /// the seed. The request, and those that the runner gets, have the form that the model takes.
     pub fn explain(
         &self,
         request: CheckedRequest,

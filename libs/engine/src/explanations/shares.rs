@@ -1,4 +1,4 @@
-//! Shapley's weights: how the worth of a coalition counts for each of its inputs, and against each of the
+//! Shapley weights: how much the value of a coalition counts for each of its inputs, and against each of the
 //! others. Pure.
 
 #[derive(Debug)]
@@ -25,7 +25,7 @@ impl ShapleyWeights {
     }
 
     /// Weight of a coalition for each of its `members`, where `others` are not in it. The weight against each of
-    /// the others is the same with both numbers exchanged. 0 if nobody is a member.
+    /// the others is the same with both numbers exchanged. 0 if the coalition is empty.
     pub(super) fn get(&self, members: usize, others: usize) -> f64 {
         self.table[members * self.side + others]
     }

@@ -20,15 +20,16 @@ use crate::{InferError, message_tensors};
 /// A longer value is a text and not a category. Its words would need factors of their own.
 const CATEGORY_BYTES_MAX: usize = 128;
 
-/// Rows with which explained rows are compared: a sample of what the model is asked.
+/// Background data: a sample of the model's inputs, with which explained rows are compared.
 #[derive(Debug, Clone)]
 pub struct Background(pub(super) InputRows);
 
 impl Background {
-    /// Most rows.
+    /// Maximum number of background rows.
     pub const ROWS_MAX: usize = 100;
 
-    /// Like [`Self::new`], for the inputs of a request with raw contents, which may have gaps in every type.
+    /// Like [`Self::new`], for the inputs of a request with raw contents, which may have missing values in
+    /// every type.
     pub fn from_request(
         signature: &Signature,
         rules: &InputRules,
@@ -111,7 +112,7 @@ impl Background {
 #[derive(Debug, Clone)]
 pub(super) struct InputRows {
     pub rows: usize,
-    /// By place in the signature. `None` if the rows lack the input, or if it has a default.
+    /// By index in the signature. `None` if the rows lack the input, or if it has a default.
     pub inputs: Vec<Option<Cells>>,
 }
 
@@ -137,7 +138,7 @@ impl Cells {
         Self { data_type, width, raw, size: size.unwrap_or(0), starts }
     }
 
-    /// An element as it stands in raw contents.
+    /// An element as it is stored in raw contents.
     fn get(&self, row: usize, element: usize) -> &[u8] {
         let index = row * self.width + element;
         match self.size {
@@ -146,7 +147,7 @@ impl Cells {
         }
     }
 
-    /// NaN for types that are no numbers.
+    /// NaN for types that are not numeric.
     fn number(&self, row: usize, element: usize) -> f64 {
         number(self.data_type, self.get(row, element)).unwrap_or(f64::NAN)
     }

@@ -160,7 +160,7 @@ fn trees_of_the_new_operator_give_each_output_the_factors_that_its_answers_give(
             assert_close(&[exact.base], &[found.base], 1e-5, "trees_by_name");
         }
     }
-    // 41 years and 4 visits answer 4 and 96. The mean answer is 9.75 and 74.
+    // 41 years and 4 visits give 4 and 96. The mean predictions are 9.75 and 74.
     assert_close(&[exact[0][1].base, exact[1][1].base], &[9.75, 74.0], 1e-9, "trees_by_name");
     assert_eq!(exact[0][1].values[0].input, "age");
     let refused = explain(3, false).unwrap_err();

@@ -1,4 +1,4 @@
-//! Compares an answer with the expected one, and finds the largest difference.
+//! Compares a response with the expected one, and finds the largest difference.
 
 use bytes::Bytes;
 use starling_domain::models::DataType;
@@ -19,13 +19,13 @@ pub(super) enum Mismatch {
         differing: usize,
         elements: usize,
         at: Vec<i64>,
-        /// Expected and actual value at this place. For floating-point numbers, also the error and the
+        /// Expected and actual value at this index. For floating-point numbers, also the error and the
         /// allowed one.
         numbers: String,
     },
 }
 
-/// Compares every output that the sample expects. The answer must have raw contents.
+/// Compares every output that the sample expects. The response must have raw contents.
 pub(super) fn compare(sample: &GoldenSample, answer: &ModelInferResponse) -> Result<(), Mismatch> {
     for expected in &sample.expected {
         let found = answer.outputs.iter().zip(&answer.raw_output_contents);

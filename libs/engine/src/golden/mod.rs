@@ -1,5 +1,5 @@
-//! Golden samples are requests with the answers that a version must give. They run when the version is pushed
-//! and at every load, before it takes other requests.
+//! Golden samples are requests with the predictions that a version must give. They run when the version is
+//! pushed and at every load, before it takes other requests.
 //!
 //! ```json
 //! {
@@ -35,10 +35,10 @@ use crate::time_limit::with_time_limit;
 
 /// Longest time of one sample while a model is only inspected.
 const TRIAL_TIME_MAX: Duration = Duration::from_secs(30);
-/// Most rows that are tried together. More rows would show hardly anything new.
+/// Maximum number of rows that are tried together. More rows would show hardly anything new.
 const ROWS_MAX: usize = 8;
 
-/// A sample cannot be read or run, or its answer differs from the expected one.
+/// A sample cannot be read or run, or its response differs from the expected one.
 #[derive(Debug, thiserror::Error)]
 #[error("golden sample '{sample}' {reason}")]
 pub struct GoldenError {
@@ -120,7 +120,7 @@ pub(crate) fn try_on(
 }
 
 impl GoldenError {
-    /// Turns the error into a warning if the sample may hold an answer that has since been corrected. See
+    /// Turns the error into a warning if the sample may hold a prediction that has since been corrected. See
     /// [`ModelSession::correction`].
     pub fn unless_corrected(self, correction: Option<&str>) -> Result<(), Self> {
         let Some(correction) = correction else { return Err(self) };
@@ -132,7 +132,7 @@ impl GoldenError {
 }
 
 impl GoldenSample {
-    /// Returns an error unless this is the expected answer.
+    /// Returns an error unless this is the expected response.
     pub fn verify(&self, answer: Result<ModelInferResponse, String>) -> Result<(), GoldenError> {
         let refuse = |reason| GoldenError { sample: self.name.clone(), reason };
         let answer = answer.map_err(|error| refuse(format!("cannot be run: {error}")))?;

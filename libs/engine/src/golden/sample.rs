@@ -19,13 +19,13 @@ use crate::text_file;
 const SAMPLE_BYTES_MAX: u64 = 16 << 20;
 const RTOL_DEFAULT: f64 = 1e-5;
 
-/// A request with its expected answer.
+/// A request with its expected response.
 #[derive(Debug)]
 pub struct GoldenSample {
     pub name: String,
     pub request: ModelInferRequest,
     pub expected: Vec<ExpectedOutput>,
-    /// Allowed difference, as a part of the expected number.
+    /// Allowed difference, as a fraction of the expected number.
     pub rtol: f64,
     /// Allowed difference in addition to `rtol`, as an absolute number.
     pub atol: f64,

@@ -70,7 +70,7 @@ fn samples_show_whether_requests_share_runs_where_made_up_rows_cannot() {
     let the_same_twice = folder_of("offset_lookup", &[("a.json", &first), ("b.json", &first)]);
     assert!(!inspect(the_same_twice.path()).unwrap().batchable);
 
-    // If samples show that rows change each other's answers, the settings cannot say otherwise.
+    // If samples show that rows change each other's predictions, the settings cannot override that.
     let once = sample_of_detector(1_001, 1);
     let twice = sample_of_detector(1_002, 2);
     let detector = folder_of("detector", &[("a.json", &once), ("b.json", &twice)]);

@@ -35,7 +35,7 @@ static LOSS: OnceLock<String> = OnceLock::new();
 /// Only one probe runs at a time.
 static PROBING: Mutex<()> = Mutex::new(());
 
-/// Says which GPU this process can no longer use, and why.
+/// Describes which GPU this process can no longer use, and why.
 pub fn loss() -> Option<&'static str> {
     LOSS.get().map(String::as_str)
 }

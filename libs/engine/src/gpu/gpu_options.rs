@@ -1,4 +1,4 @@
-//! The part of `starling.json` that says how a version uses GPUs.
+//! The part of `starling.json` that specifies how a version uses GPUs.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -91,7 +91,7 @@ impl GpuOptions {
         Err(problem.to_owned().into())
     }
 
-    /// The error says why the version must not run on this device.
+    /// The error explains why the version must not run on this device.
     pub fn allows(&self, device: Device) -> Result<(), LoadError> {
         let Some(number) = device.gpu_number() else { return Ok(()) };
         if let Some(gpus) = self.gpus.as_ref().filter(|gpus| !gpus.contains(&number)) {

@@ -1,4 +1,4 @@
-//! Lists the GPUs that this process may use. Their places in the list are the numbers in `cuda:N`.
+//! Lists the GPUs that this process may use. Their indexes in the list are the numbers in `cuda:N`.
 
 #![allow(unsafe_code)]
 
@@ -22,8 +22,8 @@ pub fn visible(of_machine: &[String]) -> Vec<String> {
 
 /// `None` if the driver is missing or does not work. A MIG instance gets the prefix `GPU-` too.
 fn of_cuda() -> Option<Vec<String>> {
-    // SAFETY: The functions have these types in cuda.h, and write only to the places that they are given. The library
-    // is never unloaded, because it starts threads.
+    // SAFETY: The functions have these types in cuda.h, and write only to the locations that they are given. The
+    // library is never unloaded, because it starts threads.
     unsafe {
         let cuda = ManuallyDrop::new(Library::new(CUDA_DRIVER).ok()?);
         let init = cuda.get::<unsafe extern "C" fn(c_uint) -> c_int>("cuInit").ok()?;
@@ -47,7 +47,7 @@ fn of_cuda() -> Option<Vec<String>> {
     }
 }
 
-/// Like CUDA, this takes numbers and beginnings of UUIDs, and ends the list at the first name that is no GPU.
+/// Like CUDA, this takes numbers and UUID prefixes, and ends the list at the first name that is not a GPU.
 fn filtered(of_machine: &[String], visible: Option<&str>) -> Vec<String> {
     let Some(names) = visible else { return of_machine.to_vec() };
     let find = |name: &str| match name.parse::<usize>() {

@@ -26,7 +26,7 @@ const FILE_BYTES_MAX: u64 = 256 << 20;
 const MISSING_SINCE: FeatureLevel = FeatureLevel::new(17);
 const UNPAIRED: &str = "it does not specify which features its pandas categories belong to";
 const STATE_THEM: &str = "state the categories in the order of their codes, with --categories NAME=A,B,C";
-/// Most features that a warning names.
+/// Maximum number of features that a warning names.
 const LISTED_MAX: usize = 20;
 
 pub(super) struct BoosterFile {
@@ -72,7 +72,7 @@ impl BoosterFile {
         }
     }
 
-    /// Refuses a new version whose predictions are in doubt. A stored version keeps loading, and gets warnings.
+    /// Refuses a new version whose predictions may be wrong. A stored version keeps loading, and gets warnings.
     fn settle_doubts(
         &self,
         booster: &mut Booster,

@@ -1,5 +1,5 @@
 //! Opens a Python model, and moves it to the native engine if the runner can export a plan of it that gives the same
-//! answers and refusals as the model itself. The Python process then ends.
+//! predictions and refusals as the model itself. The Python process then ends.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -30,11 +30,11 @@ use crate::time_limit::with_time_limit;
 
 const CHECK_TIME_MAX: Duration = Duration::from_secs(30);
 const OWN_CODE_CHECK_TIME_MAX: Duration = Duration::from_secs(100);
-/// After its essential rows, the check of own code goes on with further ones for this long.
+/// After its essential rows, the check of custom code goes on with further ones for this long.
 const FURTHER_ROWS_TIME: Duration = Duration::from_secs(10);
-/// At most one in so many test rows may be excused by [`NearScores`].
+/// At most one in this many test rows may differ because of rounding; see [`NearScores`].
 const ROWS_PER_EXCUSE: usize = 100;
-/// Most optional inputs whose absence is tried.
+/// Maximum number of optional inputs whose absence is tried.
 const ABSENT_INPUTS_MAX: usize = 32;
 
 /// The engine that a Python model gets.
@@ -72,7 +72,8 @@ pub(crate) fn open(runtime: &EngineContext, path: &Path, options: &SessionOption
     });
     let cached =
         cache.as_ref().and_then(PlanCache::read).map(|model| TreeSession::new(model, options.threads));
-    // Own code may read files and variables when it is imported, so its entry only saves the check of an equal plan.
+    // Custom code may read files and variables when it is imported, so its entry only saves the check of an equal
+    // plan.
     if let Some(session) = cached.as_ref().filter(|session| !session.has_own_code()) {
         return Ok(Opened::Native(session.clone()));
     }
@@ -229,7 +230,7 @@ fn is_limit(plan: &Plan, error: &RunError) -> bool {
 
 type Answer = Result<RunOutput, RunError>;
 
-/// Says what the library does otherwise than the plan.
+/// Describes how the library's result differs from the plan's.
 fn difference(session: &TreeSession, found: &Answer, expected: &Answer) -> Option<String> {
     match (found, expected) {
         (Ok(found), Ok(expected)) => {

@@ -44,7 +44,7 @@ pub(super) struct Check {
     pub test_rows: u16,
     /// Whether the library refuses a request without rows.
     pub needs_rows: bool,
-    /// The index of a branch of own code of which the test rows have taken only one side.
+    /// The index of a branch of custom code of which the test rows have taken only one side.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub untested_branch: Option<usize>,
 }

@@ -1,5 +1,5 @@
-//! Draws the test rows for a plan with expressions. Its refusals and comparisons can depend on several inputs, so the
-//! plan itself is run to find rows that reach them.
+//! Generates the test rows for a plan with expressions. Its refusals and comparisons can depend on several inputs, so
+//! the plan itself is run to find rows that reach them.
 
 use std::collections::HashSet;
 
@@ -12,11 +12,11 @@ use super::test_rows::{Choices, Row};
 
 /// Rows that the plan runs at once. A refusal splits them in halves.
 const BLOCK_ROWS: usize = 64;
-/// Most cells of input and added columns that one search, or one sorting of values, computes.
+/// Maximum number of cells of input and added columns that one search, or one sorting of values, computes.
 const CELLS_MAX: usize = 1 << 25;
-/// Most rows of a search. There is one for each half of the test rows.
+/// Maximum number of rows of a search. There is one for each half of the test rows.
 const SEARCH_ROWS_MAX: usize = 32_768;
-/// A search may end after this many rows without a new side.
+/// A search may end after this many rows without a new outcome of a comparison.
 const FRUITLESS_ROWS: usize = 4_096;
 const OWN_CODE_FRUITLESS_ROWS: usize = 512;
 const SELECTED_ROWS_MAX: usize = 2_048;
@@ -63,7 +63,7 @@ impl<'a> Coverage<'a> {
         (!coverage.sample.is_empty()).then_some(coverage)
     }
 
-    /// Removes the values that an expression leads to a refusal. Otherwise few rows of a wide table would be accepted.
+    /// Removes the values that an expression refuses. Otherwise few rows of a wide table would be accepted.
     pub(super) fn sort_values(&mut self, columns: &mut [Choices<'a>]) {
         let cells_max = self.cells + CELLS_MAX;
         for (column, choices) in columns.iter_mut().enumerate() {
@@ -81,7 +81,7 @@ impl<'a> Coverage<'a> {
         }
     }
 
-    /// Returns the removed values. Those for which the work does not suffice stay.
+    /// Returns the removed values. Values that cannot be tested within the work limit stay.
     fn remove_refused(
         &mut self,
         column: usize,
@@ -105,7 +105,7 @@ impl<'a> Coverage<'a> {
         refused
     }
 
-    /// Draws an accepted row for each of these row numbers, or none if several attempts are refused.
+    /// Generates an accepted row for each of these row numbers, or none if several attempts are refused.
     pub(super) fn table(&mut self, columns: &[Choices<'a>], mut numbers: Vec<usize>) -> Vec<Row<'a>> {
         let categories_max = columns.iter().map(|it| it.categories.len()).max().unwrap_or(0);
         let mut table = Vec::new();
@@ -163,7 +163,7 @@ impl<'a> Coverage<'a> {
                 last_progress = first;
             }
             let is_complete = match &self.plan.own_code {
-                // Its many guards have a side that no accepted row can take.
+                // Custom code has many guards with a branch that no accepted row can take.
                 Some(code) => {
                     first - last_progress == OWN_CODE_FRUITLESS_ROWS
                         && sides
@@ -322,7 +322,7 @@ mod tests {
         file.plan.score(&columns, 0..request.rows, &mut scores).ok().map(|()| scores)
     }
 
-    /// The rows are drawn for the plan under test, as in a push. The sound plan has the role of Python.
+    /// The rows are sampled for the plan under test, as in a push. The sound plan has the role of Python.
     fn passes_check(expressions: &[Json]) -> bool {
         let tested = plan_of(expressions);
         let sound = plan_of(&sound_expressions());

@@ -37,7 +37,7 @@ pub(crate) struct TreeModel {
     /// One row that the model accepts.
     pub(super) sample: Arc<CheckedRequest>,
     pub(super) correction: Option<String>,
-    /// Feature level from which every node loads the model's file, and gives these answers.
+    /// Feature level from which every node loads the model's file, and gives these predictions.
     pub(super) since: FeatureLevel,
 }
 
@@ -59,9 +59,9 @@ pub(super) struct TreeScoring {
     pub categories: Vec<Option<CategoryCodes>>,
     /// XGBoost refuses a category that it was not trained on. LightGBM treats it as missing.
     pub refuses_unknown_categories: bool,
-    /// A number that stands for a missing value.
+    /// A number that represents a missing value.
     pub missing: Option<f32>,
-    /// Sentences for the user who pushes the model.
+    /// Warnings for the user who pushes the model.
     pub warnings: Vec<String>,
 }
 
@@ -166,7 +166,7 @@ impl TreeModel {
 }
 
 impl RunThreads<'_> {
-    /// Has `score` append the scores of all rows, chunk by chunk.
+    /// Calls `score` to append the scores of all rows, chunk by chunk.
     pub(super) fn scores(
         self,
         rows: usize,

@@ -1,4 +1,4 @@
-//! Excuses the test rows in which own code magnifies a tolerated difference between scores, as a threshold does.
+//! Accepts test rows in which custom code amplifies a tolerated difference between scores, as a threshold does.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

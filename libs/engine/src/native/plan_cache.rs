@@ -68,7 +68,7 @@ impl PlanCache<'_> {
     }
 }
 
-/// Size and time of this program's file, which tell builds with one version number apart.
+/// Size and time of this program's file, which distinguish builds with the same version number.
 static BUILD: LazyLock<Option<(u64, SystemTime)>> = LazyLock::new(|| {
     let program = std::env::current_exe().and_then(fs::metadata).ok()?;
     Some((program.len(), program.modified().ok()?))

@@ -20,12 +20,12 @@ pub(super) struct PlanScoring {
     pub plan_file: Bytes,
     /// The whole compiled model, of which `plan_file` is a part.
     pub file: Bytes,
-    /// Names the engine, and says how the plan was checked.
+    /// Names the engine, and describes how the plan was checked.
     pub note: String,
     pub warnings: Vec<String>,
     /// The packages with which it was compiled, if Starling has installed them.
     pub environment: Option<String>,
-    /// For each output, the JSON list of the classes that its columns stand for.
+    /// For each output, the JSON list of the classes that its columns represent.
     pub classes: Vec<Option<Arc<str>>>,
     /// Describes each of the plan's further scores.
     pub further_scores: Vec<TensorSpec>,

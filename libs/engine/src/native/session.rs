@@ -104,7 +104,7 @@ impl TreeSession {
         &self.model.output_kinds
     }
 
-    /// For each output, the JSON list of the classes that its columns stand for.
+    /// For each output, the JSON list of the classes that its columns represent.
     pub(crate) fn classes(&self) -> Vec<Option<Arc<str>>> {
         match &self.model.scoring {
             Scoring::Trees(trees) => trees.outputs.iter().map(|output| output.classes.clone()).collect(),
@@ -149,7 +149,7 @@ impl TreeSession {
         output
     }
 
-    /// Scores a matrix that is given as the raw contents of each column, so that nobody has to transpose it.
+    /// Scores a matrix that is given as the raw contents of each column, so that it need not be transposed.
     /// Returns `None` unless the model takes one matrix of exactly these floats.
     pub(crate) fn run_columns(
         &self,
@@ -179,7 +179,7 @@ impl TreeSession {
         if let Some(reason) = self.requests.iter().find_map(|request| uneven_columns(specs, request)) {
             return Err(RunError::WrongInput(reason.into()));
         }
-        // MLflow calls a column optional if it had gaps, although the estimator needs it.
+        // MLflow calls a column optional if it had missing values, although the estimator needs it.
         let is_absent =
             |index: &usize| self.requests.iter().any(|request| request.inputs[*index].is_absent());
         let is_ignored = |index: &usize| self.model.input_rules.ignored.contains(index);

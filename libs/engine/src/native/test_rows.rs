@@ -1,4 +1,4 @@
-//! Draws the rows on which a plan is compared with Python. They are the same on every node.
+//! Generates the rows on which a plan is compared with Python. They are the same on every node.
 
 use bytes::Bytes;
 use rand::rngs::SmallRng;
@@ -22,7 +22,7 @@ const ROWS_MAX: usize = 65_536;
 /// Wide models get fewer rows.
 const VALUES_MAX: usize = 1 << 22;
 const REQUEST_ROWS: usize = 1_024;
-/// Own code may take milliseconds for each row, and its check ends between two requests.
+/// Custom code may take milliseconds for each row, and its check ends between two requests.
 const OWN_CODE_REQUEST_ROWS: usize = 256;
 const REFUSED_ROWS_MAX: usize = 64;
 /// Each column also gets so many limits of any column, in case the plan compares the wrong one.
@@ -63,7 +63,7 @@ pub(super) struct Choices<'a> {
 }
 
 /// Returns `None` if the plan accepts no value of some column. A model that takes a table gets half of its integers
-/// and booleans as floats, with gaps and fractions.
+/// and booleans as floats, with missing values and fractions.
 pub(super) fn draw(
     inputs: &[TensorSpec],
     plan: &Plan,
@@ -147,7 +147,7 @@ enum Cell {
     Text(Option<String>),
 }
 
-/// Makes requests of the rows that come from the fitted model, and not from its plan. `None` if they are damaged.
+/// Makes requests of the rows that come from the fitted model, and not from its plan. `None` if they are corrupt.
 pub(super) fn of_reference(inputs: &[TensorSpec], json: &[u8]) -> Option<Vec<CheckedRequest>> {
     fn value<'a>((cell, spec): (&'a Cell, &TensorSpec)) -> Option<Value<'a>> {
         match (cell, spec.data_type == DataType::Bytes) {

@@ -1,4 +1,4 @@
-//! Makes up the free texts on which a plan is compared with Python.
+//! Generates the free texts on which a plan is compared with Python.
 
 use rand::Rng;
 use rand::rngs::SmallRng;

@@ -1,4 +1,4 @@
-//! Makes a row like those of the training for a model that was pushed without a sample. People see it as an example.
+//! Builds an example row that resembles the training data, for a model that was pushed without a sample.
 
 use bytes::Bytes;
 use starling_domain::models::{DataType, TensorSpec};

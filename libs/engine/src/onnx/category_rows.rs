@@ -17,10 +17,10 @@ use crate::onnx::onnx_messages::{
 use crate::tensor::check::{CheckedRequest, TableInput, check_rows};
 
 const ROWS: usize = 3;
-/// Most columns of an input, or of a value that is made from inputs.
+/// Maximum number of columns of an input, or of a value that is made from inputs.
 const COLUMNS_MAX: usize = 4_096;
 
-/// The place of an input in the signature, and that of an element in its row.
+/// The index of an input in the signature, and that of an element in its row.
 type Column = (usize, usize);
 
 /// Returns a row that the ONNX model at `path` accepts, if it has a one-hot encoder. Blocking.
@@ -29,7 +29,7 @@ pub fn example(path: &Path, signature: &Signature) -> Option<Arc<CheckedRequest>
     rows(&graph, signature).into_iter().next()
 }
 
-/// Returns the categories of the text inputs that have one value in each row, by their places. Blocking.
+/// Returns the categories of the text inputs that have one value in each row, by their indexes. Blocking.
 pub(crate) fn known_texts(path: &Path, signature: &Signature) -> BTreeMap<usize, Arc<KnownCategories>> {
     let is_text = |spec: &TensorSpec| spec.data_type == DataType::Bytes && width(spec) == Some(1);
     let has_encoder = signature.inputs.iter().any(is_text) && has_operator(path, "OneHotEncoder");

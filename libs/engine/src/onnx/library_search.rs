@@ -1,4 +1,4 @@
-//! Lists the places where `libonnxruntime.so` may be, in the order in which they are searched.
+//! Lists the locations where `libonnxruntime.so` may be, in the order in which they are searched.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -10,7 +10,7 @@ const PYTHON_ANSWER_MAX: Duration = Duration::from_secs(5);
 /// Prints the folder of the installed package, or an empty line.
 const PYTHON_QUERY: &str = "import importlib.util as u, os; s = u.find_spec('onnxruntime'); print(os.path.dirname(s.origin) if s and s.origin else '')";
 
-/// Libraries that exist, and all places that were searched.
+/// Libraries that exist, and all locations that were searched.
 pub(crate) struct Candidates {
     pub looked_at: Vec<String>,
     pub found: Vec<PathBuf>,
@@ -43,7 +43,7 @@ pub(crate) fn in_folder(folder: &Path) -> Candidates {
     candidates
 }
 
-/// Takes only the library that the user names, and searches no other place.
+/// Takes only the library that the user names, and searches no other location.
 fn by_name(candidates: &mut Candidates, named: &Path) {
     candidates.looked_at.push(format!("{} (from ORT_DYLIB_PATH)", named.display()));
     if named.is_dir() {

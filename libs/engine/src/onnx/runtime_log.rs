@@ -10,7 +10,8 @@ use parking_lot::Mutex;
 
 use crate::VersionKey;
 
-/// Most different warnings that are logged for one version. An exporter may cause one for each weight.
+/// Maximum number of different warnings that are logged for one version. An exporter may cause one for each
+/// weight.
 const WARNINGS_MAX: usize = 16;
 
 /// Warnings that were logged for one version. All of its sessions share them.

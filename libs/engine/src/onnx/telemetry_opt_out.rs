@@ -1,6 +1,5 @@
-//! Keeps ONNX Runtime from sending telemetry to its makers. Its Linux builds begin to send as soon as they
-//! are loaded, unless the environment forbids it. The function that switches telemetry off can only be called
-//! afterwards.
+//! Keeps ONNX Runtime from sending telemetry. Its Linux builds begin to send as soon as they are loaded,
+//! unless the environment forbids it. The function that switches telemetry off can only be called afterwards.
 #![allow(unsafe_code)]
 
 use std::ffi::CStr;

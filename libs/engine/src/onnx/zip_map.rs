@@ -2,7 +2,7 @@
 //! with one map of class to probability per row.
 //!
 //! Columns are in ascending order of the class (numbers by value, names byte by byte), which is the order of
-//! scikit-learn's `classes_`. The answer names the classes in a parameter of the output.
+//! scikit-learn's `classes_`. The response names the classes in a parameter of the output.
 
 use std::hash::Hash;
 use std::sync::Arc;

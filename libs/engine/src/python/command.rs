@@ -11,7 +11,7 @@ use super::variables::Variables;
 use crate::bundle::{Library, PythonForm};
 use crate::session_options::SessionOptions;
 
-/// What the runner does for the native engine after it has loaded the model.
+/// Instructions for exporting the loaded model to the native engine.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct ExportOrder {
     pub exports_plan: bool,
@@ -27,7 +27,7 @@ pub(crate) enum Tracing {
     Advise,
 }
 
-/// The process works in `folder`, and gets an order in JSON as its argument.
+/// The process works in `folder`, and gets its instructions in JSON as its argument.
 pub(super) fn command(
     settings: &PythonSettings,
     form: &PythonForm,

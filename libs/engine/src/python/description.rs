@@ -14,22 +14,22 @@ use crate::error::bounded;
 use crate::tensor::input_rules::InputRules;
 
 const WARNINGS_MAX: usize = 16;
-/// Words in the note about the engine.
+/// Part of the engine note.
 pub const EQUALS_TRAINING: &str = "equal to the training predictions";
 
 pub(crate) struct Description {
-    /// As the runner sent it.
+    /// The description as the runner sent it.
     pub json: Bytes,
-    /// The signature as the sample and its answer show it.
+    /// The signature inferred from the sample and its predictions.
     pub declared: Signature,
     pub input_rules: InputRules,
-    /// Reason why the rows of a call may change each other's answers; `None` if the model is known or declared to
-    /// treat them independently.
+    /// Reason why the rows of a call may change each other's predictions; `None` if the model is known or
+    /// declared to treat them independently.
     pub may_mix_rows: Option<String>,
     pub correction: Option<String>,
     pub feature_names: Vec<String>,
     pub mlflow_form: Option<String>,
-    /// For each output, the JSON list of the classes that its columns stand for.
+    /// For each output, the JSON list of the classes that its columns represent.
     pub classes: Vec<Option<Arc<str>>>,
     /// For the user who pushes or runs the model.
     pub warnings: Vec<String>,

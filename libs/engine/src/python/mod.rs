@@ -1,8 +1,8 @@
 //! Runs Python models, each in a process of its own.
 //!
-//! The node starts the interpreter with the package `libs/engine/python/starling_runner/`, which loads the model and answers runs.
-//! Requests and answers lie in memory that both share; a socket says where. If the process ends, its
-//! instance ends with it, and another one runs the requests again. The process never outlives the node.
+//! The node starts the interpreter with the package `libs/engine/python/starling_runner/`, which loads the model and
+//! runs it. Requests and responses are in shared memory, and their locations are sent over a socket. If the process
+//! ends, its instance ends with it, and another one runs the requests again. The process never outlives the node.
 
 mod command;
 mod description;

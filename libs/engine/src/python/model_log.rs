@@ -14,18 +14,18 @@ use tracing::subscriber::NoSubscriber;
 use crate::VersionKey;
 use crate::log_pace::Pace;
 
-/// Longer lines are cut.
+/// Longer lines are truncated.
 const LINE_BYTES_MAX: u64 = 8 << 10;
-/// Most lines that are logged for one process in a second. The others are counted.
+/// Maximum number of lines that are logged for one process in a second. The others are counted.
 const LINES_PER_SECOND_MAX: u32 = 200;
-/// Most exceptions that are logged for one version in a second.
+/// Maximum number of exceptions that are logged for one version in a second.
 const EXCEPTIONS_PER_SECOND_MAX: u32 = 5;
 const REQUEST_ID_BYTES_MAX: usize = 128;
 /// Lines that are kept.
 const LAST_LINES: usize = 40;
 /// Longest time to wait for the end of the output of a dead process. A child of the model may hold it open.
 const END_TIME_MAX: Duration = Duration::from_millis(200);
-/// Beginning of a report about a crash in C code, which ends with lines that say little.
+/// Beginning of a report about a crash in C code, which ends with lines that are not useful.
 const CRASH: &str = "Fatal Python error: ";
 
 pub(super) struct ModelLog {
@@ -65,7 +65,7 @@ impl ModelLog {
         Ok(Self { last, output: until_end })
     }
 
-    /// Returns what the last lines say about the end of the process; empty if there are none.
+    /// Summarizes the last output lines as the cause of the process's exit; empty if there are none.
     pub(super) fn last_error_lines(&self) -> String {
         let _ = self.output.recv_timeout(END_TIME_MAX);
         summary(&self.last.lock())
@@ -76,7 +76,7 @@ impl ModelLog {
 fn summary(lines: &VecDeque<String>) -> String {
     let crash = lines.iter().skip_while(|line| !line.starts_with(CRASH));
     let Some(reason) = crash.clone().next() else { return lines.back().cloned().unwrap_or_default() };
-    // The folder of the model is cut off, so only its own files have no path.
+    // The folder of the model is stripped from paths, so only its own files have no path.
     let is_of_model = |line: &&String| line.trim_start().starts_with("File \"") && !line.contains("\"/");
     match crash.clone().find(is_of_model) {
         Some(location) => format!("{reason}, {}", location.trim()),

@@ -41,12 +41,12 @@ struct ProcessExit {
 
 #[derive(Default)]
 struct State {
-    /// Whether the system may give the number of the process to another one.
+    /// Whether the process was reaped, so that its PID may be reused.
     is_reaped: bool,
     is_killed_here: bool,
     /// Reason for the end, once everything about it is known.
     ending: Option<String>,
-    /// The last output of the process. It may be any caller's data, so it is no part of `ending`.
+    /// The last output of the process. It may be any caller's data, so it is not part of `ending`.
     last_output: String,
     when_lost: Option<Box<dyn FnOnce(String) + Send>>,
 }
@@ -74,7 +74,7 @@ impl ModelProcess {
         let watched = socket.try_clone()?;
         thread::Builder::new().name("python watch".to_owned()).spawn(move || {
             fate.watch(child, &log, folder);
-            // A child that has left the group may hold the other end. A run would wait for its answer
+            // A child that has left the group may hold the other end. A run would wait for its response
             // forever.
             let _ = watched.shutdown(Shutdown::Both);
         })?;
@@ -124,7 +124,7 @@ impl ModelProcess {
         group_bytes(self.group.as_raw_pid())
     }
 
-    /// Has `act` called with the reason if the process ends before this is dropped.
+    /// Calls `act` with the reason if the process ends before this is dropped.
     pub(super) fn when_lost(&self, act: impl FnOnce(String) + Send + 'static) {
         let mut state = self.fate.state.lock();
         match state.ending.clone() {
@@ -175,8 +175,8 @@ impl ProcessExit {
     }
 }
 
-/// The command holds the ends of the process until it is dropped here. Otherwise their end would never be
-/// seen.
+/// The command holds the child's ends of the socket and pipe until it is dropped here. Otherwise EOF would
+/// never be seen.
 fn spawn(mut command: Command, socket: UnixStream, output: PipeWriter) -> io::Result<Child> {
     command.stdout(output.try_clone()?).stderr(output).stdin(OwnedFd::from(socket)).process_group(0).spawn()
 }

@@ -57,7 +57,7 @@ pub(crate) struct PythonSession {
     only_request: Option<String>,
 }
 
-/// Contents of an input for the next run, in pieces that follow each other.
+/// Contents of an input for the next run, in consecutive chunks.
 #[derive(Default)]
 struct Input {
     shape: Vec<i64>,
@@ -152,7 +152,7 @@ impl PythonSession {
         self.process.memory_bytes()
     }
 
-    /// Has `act` called with the reason if the process ends before the session is dropped.
+    /// Calls `act` with the reason if the process ends before the session is dropped.
     pub(crate) fn when_lost(&self, act: impl FnOnce(String) + Send + 'static) {
         self.process.when_lost(act);
     }
@@ -304,7 +304,7 @@ impl PythonSession {
     }
 }
 
-/// Reads the tensors of an answer, and checks that they are what `specs` say.
+/// Reads the tensors of a response, and checks that they match `specs`.
 fn columns(
     memory: &SharedMemory,
     specs: &[&TensorSpec],

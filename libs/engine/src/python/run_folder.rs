@@ -32,8 +32,8 @@ pub(super) struct RunFolder {
 }
 
 impl RunFolder {
-    /// Fills the folder with the files of `model`, which may also be a single file that is read where it
-    /// lies. If `may_link` is set, large files are linked and not copied, so the model can change them.
+    /// Fills the folder with the files of `model`, which may also be a single file that is read where it is.
+    /// If `may_link` is set, large files are linked and not copied, so the model can change them.
     pub(super) fn make(model: &Path, may_link: bool, is_registered: bool) -> Result<Self, String> {
         let folder = tempfile::Builder::new().prefix("python-").tempdir();
         let folder = folder.map_err(|error| format!("no folder can be made for its process: {error}"))?;
@@ -80,8 +80,8 @@ impl RunFolder {
         self.path().join(MODEL)
     }
 
-    /// Says which signature and packages the model at `path` must have, if it is registered, and which nodes must be
-    /// able to load it. Behind another part of a chain, it also replaces the sample.
+    /// Specifies which signature and packages the model at `path` must have, if it is registered, and which nodes
+    /// must be able to load it. Behind another part of a chain, it also replaces the sample.
     pub(super) fn describe_version(
         &self,
         path: &Path,

@@ -11,10 +11,11 @@ use super::run_folder::RunFolder;
 /// Tables that may be the sample, in order of preference. The runner itself reads `sample.json`.
 pub const SAMPLE_TABLES: [&str; 6] =
     ["sample.csv", "sample.tsv", "sample.parquet", "sample.ndjson", "sample.jsonl", "sample.xlsx"];
-/// File beside the model's folder, which `starling_runner/loaders/samples.py` reads.
+/// File next to the model's folder, which `starling_runner/loaders/samples.py` reads.
 const CONVERTED: &str = "sample-columns.json";
 
-/// A table with the predictions that the training has made for the sample has this name, and an ending of a sample.
+/// File stem of the table with the training predictions for the sample. It takes the same file extensions as a
+/// sample.
 const PREDICTIONS_STEM: &str = "sample-predictions";
 const CONVERTED_PREDICTIONS: &str = "sample-predictions.json";
 /// Feature level from which nodes compare a version with its training predictions.

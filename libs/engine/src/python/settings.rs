@@ -1,4 +1,4 @@
-//! Says how a node runs Python models.
+//! A node's settings for running Python models.
 
 use std::path::PathBuf;
 
@@ -20,16 +20,18 @@ pub struct PythonSettings {
     /// An installation fails rather than leave less than this free on the disk of the environments.
     #[serde(default)]
     pub kept_free_bytes: u64,
-    /// Folder for the byte code of packages that were installed without it; `None` if there is no lasting one.
+    /// Folder for the byte code of packages that were installed without it; `None` if there is no persistent
+    /// one.
     pub byte_code: Option<PathBuf>,
     /// Folder for the cache of compiled models; `None` if each load compiles again.
     #[serde(default)]
     pub plans: Option<PathBuf>,
     /// Devices in order of preference. A GPU needs only its driver.
     pub devices: Vec<Device>,
-    /// Memory for the data of each process, unless the version says it; `None` for no limit.
+    /// Memory for the data of each process, unless the version sets it; `None` for no limit.
     pub max_memory_bytes: Option<u64>,
-    /// Most rows in one call that the version declares, if it is run outside a node; `None` if it declares none.
+    /// Maximum number of rows in one call that the version declares, if it is run outside a node; `None` if it
+    /// declares none.
     #[serde(default)]
     pub declared_rows: Option<u32>,
     /// The stored packages of the version that is opened, with one `name==version` on each line.
@@ -39,7 +41,7 @@ pub struct PythonSettings {
     /// environment that the first releases gave it.
     #[serde(default)]
     pub forbids_fallback: bool,
-    /// Whether the model answers for a cluster, where other packages than the stored ones are an error.
+    /// Whether the model serves in a cluster, where other packages than the stored ones are an error.
     #[serde(default)]
     pub is_node: bool,
 }

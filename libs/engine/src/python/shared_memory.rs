@@ -1,4 +1,4 @@
-//! The memory that the node shares with the process of a model: requests in the first half, answers in the
+//! The memory that the node shares with the process of a model: requests in the first half, responses in the
 //! second. The node reads and writes it like a file. So nothing that the process does to it can harm the
 //! node.
 
@@ -12,11 +12,11 @@ use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
 
 use super::wire::TensorLocation;
 
-/// Size of each half, and so of the largest request or answer. Only what was written takes memory.
+/// Size of each half, and so of the largest request or response. Only what was written takes memory.
 const HALF_BYTES: u64 = 4 << 30;
 /// Memory of each half that is kept from run to run.
 const KEPT_BYTES_MAX: u64 = 16 << 20;
-/// Smaller pieces of a request are written together.
+/// Smaller chunks of a request are written together.
 const BUFFER_BYTES: usize = 64 << 10;
 
 pub(super) struct SharedMemory {
@@ -31,7 +31,7 @@ impl SharedMemory {
         Ok(Self { answers: memory.try_clone()?, requests: BufWriter::with_capacity(BUFFER_BYTES, memory) })
     }
 
-    /// Writes the inputs of a run side by side. Each has the pieces of its contents, and their common shape.
+    /// Writes the inputs of a run side by side. Each has the chunks of its contents, and their common shape.
     pub(super) fn write<'a>(
         &mut self,
         inputs: impl Iterator<Item = (&'a [Bytes], &'a [i64])>,
@@ -52,7 +52,7 @@ impl SharedMemory {
         Ok(placed)
     }
 
-    /// Copies a tensor of an answer.
+    /// Copies a tensor of a response.
     pub(super) fn read(&self, tensor: &TensorLocation) -> io::Result<Bytes> {
         if tensor.bytes > HALF_BYTES {
             return Err(io::Error::other("it is larger than the memory"));
@@ -62,7 +62,7 @@ impl SharedMemory {
         Ok(contents.into())
     }
 
-    /// Gives back what a large run has taken. Must not be called while a run lasts.
+    /// Releases the memory of a large run. Must not be called during a run.
     pub(super) fn shrink(&self, requests: &[TensorLocation], answers: &[TensorLocation]) -> io::Result<()> {
         for (half, tensors) in [(0, requests), (HALF_BYTES, answers)] {
             if tensors.iter().any(|tensor| tensor.offset + tensor.bytes > half + KEPT_BYTES_MAX) {

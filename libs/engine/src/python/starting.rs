@@ -31,7 +31,7 @@ pub(crate) const PLAN_BYTES_MAX: u64 = 1 << 30;
 
 pub(crate) enum OpenError {
     Refused(Reason),
-    /// The process has ended without a word.
+    /// The process exited without sending a message.
     Died(Reason),
 }
 
@@ -131,7 +131,7 @@ impl Starting {
     /// more.
     pub(crate) fn load(mut self) -> Result<(PythonSession, Option<Exported>), OpenError> {
         if self.fingerprint.is_some() {
-            // If the process has ended, the next read says why.
+            // If the process has ended, the next read reports the reason.
             let _ = self.socket.get_mut().write_all(&wire::run_frame(&[], &RunExtras::default()));
         }
         let mut description = Description::read(self.read()?.into())?;

@@ -198,7 +198,7 @@ fn a_process_that_ends_says_why_and_the_session_is_lost() {
 fn what_a_model_does_beside_its_answers_changes_none() {
     let model = python_model(BAD_DAYS);
     let mut session = open(model.path(), &SessionOptions::INSPECTION).unwrap();
-    // It prints 50 MB in a line, forks, and uses a pool of processes.
+    // The model prints 50 MB in a line, forks, and uses a pool of processes.
     for number in [3.0, 4.0, 5.0, 6.0] {
         assert_eq!(run(&mut session, &[number]), Ok(vec![number]));
     }

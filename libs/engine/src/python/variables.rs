@@ -32,7 +32,7 @@ const OF_THREADS: [&str; 6] = [
     "OPENBLAS_NUM_THREADS",
     "RAYON_NUM_THREADS",
 ];
-/// Switches by which libraries are kept from sending usage reports to their makers.
+/// Variables that disable the telemetry of libraries.
 const TELEMETRY_OFF: [(&str, &str); 6] = [
     ("DISABLE_TELEMETRY", "1"),
     ("DO_NOT_TRACK", "1"),

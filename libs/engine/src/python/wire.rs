@@ -20,10 +20,10 @@ const DECLINED_400: u32 = 6;
 const DECLINED_422: u32 = 7;
 const TRACEBACK: u32 = 8;
 const EXTRA_NAMES: u32 = 9;
-/// Largest frame that a process may send. Tensors lie in the shared memory.
+/// Largest frame that a process may send. Tensors are in the shared memory.
 const FRAME_BYTES_MAX: u32 = 64 << 20;
 
-/// Where a tensor lies in the shared memory.
+/// Where a tensor is in the shared memory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct TensorLocation {
     pub offset: u64,
@@ -37,18 +37,18 @@ pub(super) enum Reply {
     Error(RunError),
     /// Goes before the error that it belongs to.
     Traceback(String),
-    /// Goes before an answer that ends with fields which the sample did not produce.
+    /// Goes before a response that ends with fields which the sample did not produce.
     ExtraNames(Vec<String>),
 }
 
 /// Follows the tensors of a run as JSON, unless it is empty.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 pub(super) struct RunExtras {
-    /// Places of the optional inputs that are left out.
+    /// Indexes of the optional inputs that are left out.
     pub absent: Vec<usize>,
-    /// Places of the inputs that are FP64 instead of their own type.
+    /// Indexes of the inputs that are FP64 instead of their own type.
     floats: Vec<usize>,
-    /// The type of each packed column, such as `INT64[]`, by the place of its input.
+    /// The type of each packed column, such as `INT64[]`, by the index of its input.
     packed: BTreeMap<usize, String>,
     /// A JSON object.
     parameters: Option<String>,
@@ -132,7 +132,7 @@ fn read_u32(socket: &mut impl Read) -> io::Result<u32> {
     Ok(u32::from_le_bytes(number))
 }
 
-/// Reads the contents of an answer. Returns `None` if they are damaged.
+/// Reads the contents of a response. Returns `None` if they are corrupt.
 pub(super) fn placed(mut contents: &[u8]) -> Option<Vec<TensorLocation>> {
     let mut tensors = Vec::new();
     while !contents.is_empty() {

@@ -14,14 +14,14 @@ pub struct CallerParts {
     pub body: Option<RawBody>,
     /// Whether that body lacks a required input, or has one that does not fit.
     pub lacks_inputs: bool,
-    /// Without Starling's own keys.
+    /// The query string, without Starling's own keys.
     pub query: String,
     pub parameters: ParameterMap,
     /// The parameters of inputs, by their names.
     pub of_inputs: Vec<(String, ParameterMap)>,
     /// The outputs that the caller has named, if only the service checks them.
     pub outputs: Vec<String>,
-    /// Whether a tensor server gets just this request, so that its answer need not have the request's rows.
+    /// Whether a tensor server gets just this request, so that its response need not have the request's rows.
     pub is_whole: bool,
     /// The rows of a JSON sample, as they are written.
     pub written_rows: Vec<String>,
@@ -32,14 +32,14 @@ pub struct CallerParts {
 }
 
 impl CallerParts {
-    /// Takes the place of the tensors in the queue, if the body is passed on.
+    /// Replaces the tensors in the queue, if the body is passed on.
     pub fn stand_in(&self, id: &str) -> Option<CheckedRequest> {
         let rows = self.body.as_ref()?.rows.unwrap_or(1).max(1) as usize;
         let id = id.to_owned();
         Some(CheckedRequest { id, inputs: Vec::new(), rows, concatenable: false, raw: true, wanted: None })
     }
 
-    /// Adds them to a request that was rebuilt for a peer. The body and the query travel beside it.
+    /// Adds these parts to a request that was rebuilt for a peer. The body and the query are sent separately.
     pub fn restore(&self, request: &mut ModelInferRequest) {
         request.parameters.extend(self.parameters.clone());
         for input in &mut request.inputs {

@@ -1,6 +1,6 @@
-//! The shape of a service's requests and responses, which outlives it in the versions that replace it. A contract
-//! enters the Raft log, so it has no value of the sample, and no key beyond those of the signature, the `envelope` and
-//! the format.
+//! A contract records the shape of a remote service's requests and responses. Versions that replace the service
+//! inherit it. A contract enters the Raft log, so it has no value of the sample, and no key beyond those of the
+//! signature, the `envelope` and the format.
 
 use std::collections::BTreeSet;
 
@@ -21,10 +21,10 @@ pub struct Contract {
     /// The name of the service's document; `None` for a local version, which has inherited the contract.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub remote: Option<String>,
-    /// That of the service's version.
+    /// The signature of the remote version.
     pub signature: Signature,
     pub form: RequestForm,
-    /// With blank values.
+    /// The sample request with blank values.
     pub request: Value,
     /// `None` if callers get a rewritten response.
     pub response: Option<ResponseShape>,
@@ -40,7 +40,7 @@ pub enum RequestForm {
     /// A list of single values is the only row.
     Vector,
     List,
-    /// In a list under one of [`ROW_KEYS`].
+    /// The rows are in a list under one of [`ROW_KEYS`].
     Keyed,
 }
 

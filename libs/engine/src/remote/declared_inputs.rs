@@ -10,7 +10,7 @@ use starling_domain::models::{DataType, TensorSpec};
 use crate::LoadError;
 use crate::bundle::OPTIONS_FILE;
 
-/// Its key in `starling.json`.
+/// The option's key in `starling.json`.
 pub const INPUTS_OPTION: &str = "remote_inputs";
 const AXES_MAX: usize = 8;
 
@@ -19,7 +19,7 @@ const AXES_MAX: usize = 8;
 struct DeclaredInput {
     #[serde(rename = "type")]
     data_type: Option<String>,
-    /// That of one row's value.
+    /// The shape of one row's value.
     shape: Option<Vec<i64>>,
     optional: Option<bool>,
 }

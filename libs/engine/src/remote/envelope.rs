@@ -14,7 +14,7 @@ pub struct Envelope {
 /// The rows of a wrapped request.
 pub struct Unwrapped<'j> {
     pub rows: Json<'j>,
-    /// A key beside the path.
+    /// A key next to the path.
     pub other_key: Option<String>,
 }
 

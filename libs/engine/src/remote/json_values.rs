@@ -1,4 +1,5 @@
-//! Finds the tensor for JSON values that come without a type: a column of a sample, or a field of a service's answers.
+//! Finds the tensor for JSON values that come without a type: a column of a sample, or a field of a service's
+//! responses.
 
 use serde_json::Value;
 use starling_domain::models::DataType;
@@ -8,7 +9,7 @@ use starling_tensors::python_json::marked_value;
 use crate::output_map::column_of;
 use crate::tensor::columns_out::OutputColumn;
 
-/// Takes one value for each row. Lists of one length add an axis. Numbers are INT64 if all are written as whole ones.
+/// Takes one value for each row. Lists of one length add an axis. Numbers are INT64 if all are written as integers.
 /// Values that fit no tensor become their JSON texts, and so do all if `is_text` says that texts are expected.
 pub fn column_of_json(rows: &[&Value], is_text: bool) -> Option<OutputColumn> {
     let mut shape = vec![rows.len() as i64];
@@ -49,7 +50,7 @@ pub fn is_record(value: &Value) -> bool {
     value.is_object() && marked_value(value).is_none()
 }
 
-/// The fields of an object. With `descends`, those of nested objects take their place, under dotted names.
+/// The fields of an object. With `descends`, those of nested objects replace them, under dotted names.
 pub fn fields_of(record: &Value, descends: bool) -> Vec<(String, &Value)> {
     let mut fields = Vec::new();
     for (name, value) in record.as_object().into_iter().flatten() {

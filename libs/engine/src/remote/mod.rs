@@ -1,5 +1,5 @@
-//! A version that another service answers. Its files have only the name of the service's document and a sample. The
-//! node supplies the clients, so this crate makes no call itself.
+//! Remote versions, which an external service serves. Their files have only the name of the service's document and
+//! a sample. The node supplies the clients, so this crate makes no call itself.
 
 mod caller_parts;
 pub mod contract;
@@ -40,7 +40,7 @@ pub const REMOTE_FILE: &str = "starling-remote.json";
 pub const REMOTES_SINCE: FeatureLevel = FeatureLevel::new(17);
 /// Feature level from which every node passes bodies on, and leaves optional inputs out.
 pub const RAW_BODIES_SINCE: FeatureLevel = FeatureLevel::new(18);
-/// Takes the place of the node's `max_run_time`, because the service's `timeout` limits each call.
+/// Replaces the node's `max_run_time`, because the service's `timeout` limits each call.
 pub const REMOTE_RUN_TIME_MAX: Duration = Duration::from_hours(24);
 /// The keys under which a body may have a list of rows.
 pub const ROW_KEYS: [&str; 2] = ["instances", "dataframe_records"];
@@ -71,7 +71,7 @@ pub trait RemoteService: Send + Sync {
     /// A call is never repeated. Blocking.
     fn infer(&self, call: &RemoteCall<'_>) -> Result<RemoteAnswer, RunError>;
 
-    /// The parts of a request for which the service's format has a place.
+    /// The parts of a request that the service's format can carry.
     fn parts_of(&self, _request: &ModelInferRequest, _body: Option<&RawBody>) -> CallerParts {
         CallerParts::default()
     }
@@ -89,7 +89,7 @@ pub trait RemoteService: Send + Sync {
     /// Fails unless the service may get repeated and made-up rows. Blocking.
     fn check_repeatable(&self) -> Result<(), String>;
 
-    /// Most calls of this node at a time.
+    /// Maximum number of calls of this node at a time.
     fn concurrency(&self) -> usize;
 
     /// Why the latest check of its health has failed; `None` if it has not.
@@ -100,25 +100,25 @@ pub trait RemoteService: Send + Sync {
 pub struct RemoteMetadata {
     pub inputs: Vec<TensorSpec>,
     pub outputs: Vec<TensorSpec>,
-    /// A warning for the one who pushes.
+    /// A warning for the user who pushes the version.
     pub notice: Option<String>,
-    /// Whether the server's configuration says that the first axis is no batch.
+    /// Whether the server's configuration says that the first axis is not a batch axis.
     pub lacks_batches: bool,
     /// Whether the service takes nothing but its callers' bodies.
     pub takes_only_bodies: bool,
-    /// That of the service's model.
+    /// The envelope of the service's model.
     pub envelope: Option<Envelope>,
 }
 
 #[derive(Debug, Default)]
 pub struct RemoteAnswer {
-    /// By their names. With a reply, those that could not be derived are left out.
+    /// The outputs by name. With a reply, those that could not be derived are left out.
     pub outputs: Vec<(String, OutputColumn)>,
     /// Set if a body was passed on.
     pub reply: Option<Box<RawReply>>,
     /// Whether the format promises its callers another form than the reply has.
     pub is_rewritten: bool,
-    /// Warnings for the one who pushes.
+    /// Warnings for the user who pushes the version.
     pub notices: Vec<String>,
     /// Set if the call had [`CallerParts::is_sample`], and a format with plain JSON.
     pub exchange: Option<Box<contract::Exchange>>,
@@ -142,9 +142,10 @@ pub struct RemoteCall<'a> {
 
 #[derive(Debug, Clone)]
 pub struct RemoteInput {
-    /// Its shape is that of this call.
+    /// Has the actual shape in this call.
     pub spec: TensorSpec,
-    /// Whether the values are FP64 in place of their own type, to hold gaps, fractions or more digits.
+    /// Whether the values are FP64 in place of their own type, to hold missing values, fractions or more
+    /// digits.
     pub has_floats: bool,
     pub raw: Bytes,
 }
@@ -156,23 +157,23 @@ impl RemoteInput {
     }
 }
 
-/// The facts about a request that its service gets besides the rows.
+/// Request metadata that the service gets in addition to the rows.
 #[derive(Debug, Clone, Default)]
 pub struct CallTerms {
-    /// The caller's own.
+    /// The caller's deadline.
     pub deadline: Option<Instant>,
-    /// The call must end by then, or the node takes its instance for stuck.
+    /// The call must end by then, or the node considers its instance stuck.
     pub run_ends: Option<Instant>,
     pub traceparent: Option<String>,
     pub parts: Arc<CallerParts>,
 }
 
-/// Finds the service of one version anew for each use, so that deleting its document ends all calls.
+/// Looks up a version's service on each use, so that deleting its document ends all calls.
 #[derive(Clone)]
 pub struct RemoteLink {
     services: Arc<dyn RemoteServices>,
     model: String,
-    /// That of the service's document.
+    /// The name of the service's document.
     pub name: String,
 }
 
@@ -193,7 +194,7 @@ impl RemoteLink {
         Self::named(runtime, name_in(folder).map_err(RemoteRefusal)?)
     }
 
-    /// The runtime says for which model the service is wanted.
+    /// The runtime identifies the model that will call the service.
     pub fn named(runtime: &EngineContext, name: String) -> Result<Self, RemoteRefusal> {
         let (services, model) = runtime
             .remote_services

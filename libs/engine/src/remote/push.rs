@@ -1,5 +1,5 @@
 //! Finds the inputs and outputs of a service at the push: those that its server declares, or else those of the sample
-//! and its answer.
+//! and its response.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::run_error::RunError;
 use crate::run_stop::RunStop;
 use crate::tensor::columns_out::OutputColumn;
 
-/// Most fields that a warning names.
+/// Maximum number of fields that a warning names.
 const NAMED_MAX: usize = 20;
 
 pub(super) struct Described {
@@ -138,7 +138,8 @@ pub(super) fn described(
     Ok(Described { own, sample, warnings, exchange: answer.exchange })
 }
 
-/// One row does not show whether a number is always an integer. FP64 is no safe guess either, because it rounds ids.
+/// One row does not show whether a number is always an integer. FP64 is not a safe guess either, because it rounds
+/// ids.
 fn guessed_integers(inputs: &[TensorSpec], declared: &DeclaredInputs) -> Option<String> {
     let guessed =
         inputs.iter().filter(|input| input.data_type == DataType::Int64 && !declared.has_type(&input.name));

@@ -257,7 +257,7 @@ impl JsonSample {
     }
 }
 
-/// Gaps do not change the type of an input, because every input may have them.
+/// Missing values do not change the type of an input, because every input may have them.
 fn input_of(name: &str, values: &[Value]) -> Result<TensorSpec, String> {
     let given = Vec::from_iter(values.iter().filter(|value| !value.is_null()));
     let column = if given.is_empty() { None } else { column_of_json(&given, false) };

@@ -1,4 +1,5 @@
-//! A session of a remote version. It sends a request to its service, and gives the answer the declared form.
+//! A session of a remote version. It sends a request to its service, and gives the response the declared
+//! form.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -48,10 +49,10 @@ struct RemoteVersion {
     sources: Vec<String>,
     kinds: Vec<OutputKind>,
     classes: Vec<OutputClasses>,
-    /// It is only an example once the version is registered.
+    /// Once the version is registered, the sample serves only as an example.
     sample: Option<Sample>,
     warnings: Vec<String>,
-    /// Only at the push.
+    /// Set only during a push.
     contract: Option<String>,
 }
 
@@ -73,7 +74,7 @@ impl RemoteSession {
             Some(registered) => {
                 let sample =
                     Sample::read(path).ok().flatten().and_then(|it| it.for_inputs(&registered.inputs).ok());
-                // Of the service's own outputs, only those with declared classes are known.
+                // Among the service's own outputs, only those with declared classes are known.
                 let matrix = |name| TensorSpec {
                     name,
                     data_type: DataType::Fp64,
@@ -223,7 +224,7 @@ impl RemoteSession {
         let underived = reply.as_ref().map(|reply| reply.underived.clone()).filter(|why| !why.is_empty());
         let problem = underived.or_else(|| problems.first().map(|(_, problem)| problem.clone()));
         let invalid = |problem| RunError::Failed(format!("the service's answer is wrong: {problem}").into());
-        // An answer that cannot be rewritten is relayed too.
+        // A response that cannot be rewritten is relayed too.
         let is_relayed = !has_map && reply.is_some() && (!answer.is_rewritten || problem.is_some());
         if let Some(reply) = reply.as_mut()
             && is_relayed
@@ -271,7 +272,8 @@ impl RemoteSession {
 type Named<T> = Vec<(String, T)>;
 
 impl RemoteVersion {
-    /// Returns the declared outputs that the service's own give, and the problem with each of the others.
+    /// Returns the declared outputs that can be derived from the service's outputs, and the problem with each
+    /// of the others.
     fn fitted(
         &self,
         own: &[(String, OutputColumn)],

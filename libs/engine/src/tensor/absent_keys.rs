@@ -12,13 +12,13 @@ use starling_tensors::missing::{ABSENT_PARAMETER, MISSING_PARAMETER, Substitute}
 use super::input_rules::{missing_parameter, missing_positions};
 use crate::{InferError, message_tensors};
 
-/// Most values that are added for the inputs that a request lacks.
+/// Maximum number of values that are added for the inputs that a request lacks.
 const ADDED_MAX: usize = 1 << 23;
 
 /// By the name of the input.
 pub type Substitutes = BTreeMap<String, Substitute>;
 
-/// Malformed inputs, and inputs without a substitute that no row has, are left for the check to describe.
+/// Malformed inputs, and inputs without a substitute that no row has, are left for the check to report.
 pub(super) fn fill(substitutes: &Substitutes, request: &mut ModelInferRequest) -> Result<(), InferError> {
     let refuse = |reason: String| Err(InferError::InvalidArgument(reason));
     if request.inputs.is_empty() {
@@ -75,7 +75,7 @@ fn lacking<'a>(
     Vec::from_iter(substitutes.iter().filter(|(name, _)| !sent.contains(name.as_str())))
 }
 
-/// The positions hold gaps so far. `None` if the input cannot have the substitute there.
+/// The positions hold missing values so far. `None` if the input cannot have the substitute there.
 fn put(
     substitute: &Substitute,
     positions: &BTreeSet<usize>,

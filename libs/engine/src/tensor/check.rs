@@ -73,7 +73,7 @@ impl CheckedInput {
 /// A request that fits the signature.
 #[derive(Debug)]
 pub struct CheckedRequest {
-    /// The client's own id, which the answer repeats.
+    /// The client's own id, which the response repeats.
     pub id: String,
     /// One input for each input of the signature, in its order. If the request has parameters for the model, one
     /// more input holds them as a JSON object.
@@ -82,7 +82,7 @@ pub struct CheckedRequest {
     pub rows: usize,
     /// Whether the request may run together with others that have the same shapes beyond axis 0.
     pub concatenable: bool,
-    /// Whether the answer is raw, because no input has typed contents.
+    /// Whether the response is raw, because no input has typed contents.
     pub raw: bool,
     /// Requested outputs in their order, each once; `None` for all outputs in the model's order.
     pub wanted: Option<Vec<usize>>,
@@ -236,7 +236,7 @@ fn wanted_outputs(
                 names(&signature.outputs)
             )));
         };
-        // An output that is named several times is still returned once, as in Triton. Otherwise, an answer
+        // An output that is named several times is still returned once, as in Triton. Otherwise, a response
         // could be as many times as large as its request has names.
         if !wanted.contains(&index) {
             wanted.push(index);

@@ -15,7 +15,7 @@ use zerocopy::{Immutable, TryFromBytes};
 use super::check::{CheckedInput, CheckedRequest, InputData};
 use super::string_tensor;
 
-/// Most elements that a buffer keeps from run to run.
+/// Maximum number of elements that a buffer keeps from run to run.
 const KEPT_ELEMENTS_MAX: usize = 1 << 20;
 
 /// Alignment in bytes that all buffers have. The last bits of a sum may depend on it, because the runtime adds

@@ -8,7 +8,7 @@ use starling_tensors::bytes_elements;
 /// Parameter of a BYTES input whose values came from Feast. Only a lookup can set it.
 pub const FEAST_PARAMETER: &str = "starling_from_feast";
 
-/// Writes each whole number in well-formed BYTES contents as a time in UTC. Other elements stay.
+/// Writes each integer in well-formed BYTES contents as a time in UTC. Other elements stay.
 pub fn as_times(raw: &[u8]) -> Bytes {
     let mut converted = Vec::with_capacity(raw.len() * 2);
     for element in bytes_elements::slices(raw) {
@@ -21,7 +21,7 @@ pub fn as_times(raw: &[u8]) -> Bytes {
     converted.into()
 }
 
-/// Those of `times`, the inputs that take a date or a time, whose values came from Feast.
+/// The inputs among `times` (those that take a date or a time) whose values came from Feast.
 pub fn marked(times: &[String], request: &ModelInferRequest) -> Vec<String> {
     let is_marked = |name: &&String| {
         request

@@ -1,4 +1,4 @@
-//! Reads the missing values of an input, in whichever form they travel.
+//! Reads the missing values of an input, however they are encoded.
 
 use starling_domain::models::DataType;
 use starling_proto::inference::InferParameter;
@@ -14,8 +14,8 @@ pub fn packing_of(input: &InferInputTensor) -> Option<Packing> {
     Packing::parse(input.parameters.get(PACKED_PARAMETER)?.as_text()?)
 }
 
-/// The parameters that say where the gaps of these contents are, for an input of the type `declared`. The version that
-/// answers decides whether it takes them. Floats need none.
+/// The parameters that mark where the missing values of these contents are, for an input of the type `declared`. The
+/// version that answers decides whether it takes them. Floats need none.
 pub fn parameters(contents: &Contents, declared: DataType) -> Vec<(String, InferParameter)> {
     match contents.packing {
         Some(packing) => vec![(PACKED_PARAMETER.to_owned(), InferParameter::text(packing.to_parameter()))],
@@ -24,8 +24,9 @@ pub fn parameters(contents: &Contents, declared: DataType) -> Vec<(String, Infer
     }
 }
 
-/// Returns the contents of an input in its declared type, with the positions of its gaps. `raw` must fit the input's
-/// type and shape. `None` if there is no gap apart from the NaN of floats, or if that type cannot hold the other values.
+/// Returns the contents of an input in its declared type, with the positions of its missing values. `raw` must fit the
+/// input's type and shape. `None` if there is no missing value apart from the NaN of floats, or if that type cannot
+/// hold the other values.
 pub fn read(input: &InferInputTensor, raw: &[u8], declared: DataType) -> Option<Contents> {
     let sent = DataType::from_name(&input.datatype)?;
     if let Some(packing) = packing_of(input) {

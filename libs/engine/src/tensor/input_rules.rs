@@ -28,10 +28,10 @@ use crate::batching::request_rows::{repeat_single_rows, rows_beside_single};
 use crate::parameters::is_for_server;
 use crate::{InferError, message_tensors, named_columns};
 
-/// The default accepts only what the signature says.
+/// The default accepts only what the signature declares.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub struct InputRules {
-    /// Whether a JSON null may stand for NaN or an empty string.
+    /// Whether a JSON null may represent NaN or an empty string.
     pub accepts_null: bool,
     pub is_table: bool,
     /// Whether it is an ONNX model with one column for each input.
@@ -54,13 +54,13 @@ pub struct InputRules {
     /// The shapes of the model's further scores, by name.
     #[serde(default)]
     pub scores: BTreeMap<String, Vec<i64>>,
-    /// Those of the scores that a file of an earlier release cannot compute.
+    /// The scores that a file from an earlier release cannot compute.
     #[serde(skip)]
     pub lacking_scores: BTreeSet<String>,
     /// Whether the native engine runs a Python model.
     #[serde(skip)]
     pub is_compiled: bool,
-    /// The categories of text inputs, by the place of the input in the signature.
+    /// The categories of text inputs, by the index of the input in the signature.
     pub categories: BTreeMap<usize, Arc<KnownCategories>>,
     /// Names of the binary inputs of an MLflow model, which MLflow's clients send in base64.
     #[serde(default)]
@@ -68,7 +68,7 @@ pub struct InputRules {
     /// Names of the inputs that take a date or a time.
     #[serde(default)]
     pub times: Vec<String>,
-    /// Places of the optional inputs that the model never reads. A request may have anything there.
+    /// Indexes of the optional inputs that the model never reads. A request may have anything there.
     pub ignored: BTreeSet<usize>,
     /// Whether the sample of a Python model only has the right types, because none was pushed.
     #[serde(default)]
@@ -125,14 +125,14 @@ impl InputRules {
         Ok(checked)
     }
 
-    /// Set if a table has single values beside longer columns, which then belong to all of so many rows. Other models get
-    /// them as they are, such as the query of a reranker.
+    /// The row count to broadcast to, if a table has both single values and longer columns. Other models get them as
+    /// they are, such as the query of a reranker.
     pub fn rows_to_repeat(&self, signature: &Signature, request: &ModelInferRequest) -> Option<usize> {
         let is_table = self.is_table || self.has_columns && signature.batchable || signature.matrix.is_some();
         is_table.then(|| rows_beside_single(request, |_| true))?
     }
 
-    /// The places of the inputs with categories whose values are the cells of a file.
+    /// The indexes of the inputs with categories whose values are the cells of a file.
     pub(super) fn inputs_with_cells(
         &self,
         signature: &Signature,
@@ -149,7 +149,7 @@ impl InputRules {
         cells.collect()
     }
 
-    /// Counts the unknown categories of a request. Yields the place of each input that has some, and their number.
+    /// Counts the unknown categories of a request. Yields the index of each input that has some, and their number.
     pub fn unknown_categories(&self, request: &CheckedRequest) -> impl Iterator<Item = (usize, usize)> {
         let count = |(place, known): (&usize, &Arc<KnownCategories>)| {
             let is_unknown = |element: &&[u8]| known.is_unknown(element);
@@ -248,8 +248,8 @@ impl InputRules {
         Ok(())
     }
 
-    /// Converts the inputs to the form of the signature. Returns the places of those that stay FP64, because
-    /// their own type cannot hold their values. Malformed inputs are left for [`check`] to describe.
+    /// Converts the inputs to the form of the signature. Returns the indexes of those that stay FP64, because
+    /// their own type cannot hold their values. Malformed inputs are left for [`check`] to report.
     fn convert(
         &self,
         model: &str,
@@ -360,7 +360,7 @@ pub(crate) fn parameters_json(inputs: usize, request: &CheckedRequest) -> Option
     }
 }
 
-/// The request's parameters for the model, as they came.
+/// The request's parameters for the model, as they were received.
 pub fn model_parameters(signature: &Signature, request: &CheckedRequest) -> Vec<(String, InferParameter)> {
     let json = parameters_json(signature.inputs.len(), request);
     let values: Map<String, Value> =

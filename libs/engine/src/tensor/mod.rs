@@ -1,5 +1,5 @@
 //! Converts tensors between the protocol and the runtime: checks requests, joins their contents to a batch,
-//! and divides the outputs into answers.
+//! and divides the outputs into responses.
 //!
 //! ```text
 //! request → check → (queue) → columns_in → session → columns_out → responses

@@ -12,7 +12,7 @@ use super::gaps::packing_of;
 use super::input_rules::{InputRules, make_raw};
 use crate::InferError;
 
-/// Returns the packed columns that reach the model, by the place of their input. They stay in the request as BYTES of
+/// Returns the packed columns that reach the model, by the index of their input. They stay in the request as BYTES of
 /// the shape `[rows]`. The native engine gets integers as FP64, as its libraries would convert them.
 pub(super) fn take(
     rules: &InputRules,
@@ -58,7 +58,7 @@ pub(super) fn take(
 }
 
 fn fits(packing: Packing, spec: &TensorSpec, is_compiled: bool) -> bool {
-    // Lists of integers or booleans with gaps are FP64.
+    // Lists of integers or booleans with missing values are FP64.
     let is_widened =
         packing.has_lists && packing.data_type == DataType::Fp64 && spec.data_type != DataType::Bytes;
     let has_its_shape = if packing.has_lists {

@@ -1,5 +1,5 @@
-//! Tells the inference log which cells of a file a version has replaced by its categories, such as `NA` by a gap. Only
-//! the loaded model knows them.
+//! Reports to the inference log which cells of a file a version has replaced by its categories, such as `NA` by a
+//! missing value. Only the loaded model knows them.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use starling_tensors::missing::MISSING_TEXT;
 use super::input_rules::InputRules;
 use crate::message_tensors;
 
-/// By the name of an input, each cell that was replaced, with its category or `None` for a gap.
+/// By the name of an input, each cell that was replaced, with its category or `None` for a missing value.
 pub type ResolvedCells = BTreeMap<String, BTreeMap<String, Option<String>>>;
 
 /// Reads the text that [`of_request`] gives.

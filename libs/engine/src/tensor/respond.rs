@@ -1,4 +1,4 @@
-//! Creates the answer to one request from the outputs of a run.
+//! Creates the response to one request from the outputs of a run.
 
 use std::ops::Range;
 
@@ -19,7 +19,7 @@ use crate::session::RunOutput;
 /// Parameter of an output that a Python model has returned although its sample did not produce it.
 pub const EXTRA_PARAMETER: &str = "starling_extra";
 
-/// Name of the parameter with the classes that the columns of a matrix of probabilities stand for.
+/// Name of the parameter with the classes that the columns of a matrix of probabilities represent.
 pub const CLASSES_PARAMETER: &str = "classes";
 
 /// Reads the JSON list in that parameter.
@@ -34,12 +34,12 @@ pub fn class_names(classes: &str) -> Vec<String> {
 /// Name of the parameter which says that a table has the probabilities as a list too, besides a column for each class.
 pub const KEEP_LIST_PARAMETER: &str = "as_list";
 
-/// Parameter of an MLflow model's answer with the form in which its `predict` returned the outputs: `value`, `values`,
-/// `record`, `records`, `columns` or `series:NAME`. MLflow's own server writes each of them differently.
+/// Parameter of an MLflow model's response with the form in which its `predict` returned the outputs: `value`,
+/// `values`, `record`, `records`, `columns` or `series:NAME`. MLflow's own server writes each of them differently.
 pub const MLFLOW_FORM_PARAMETER: &str = "mlflow_form";
 
-/// Parameter of an MLflow model's answer with the JSON list of its binary inputs, by which the inference log decodes
-/// them as the model got them.
+/// Parameter of an MLflow model's response with the JSON list of its binary inputs, by which the inference log
+/// decodes them as the model got them.
 pub const MLFLOW_BINARY_PARAMETER: &str = "mlflow_binary";
 
 pub fn note_binary_inputs(names: &[String], response: &mut ModelInferResponse) {
@@ -55,7 +55,7 @@ pub fn listed_inputs(response: &ModelInferResponse, parameter: &str) -> Vec<Stri
     names.and_then(|names| serde_json::from_str(names).ok()).unwrap_or_default()
 }
 
-/// Puts [`MISSING_TEXT`] in the place of the missing strings of a raw answer, and removes their parameter.
+/// Replaces the missing strings of a raw response with [`MISSING_TEXT`], and removes their parameter.
 pub fn mark_missing_texts(response: &mut ModelInferResponse) {
     for (output, raw) in response.outputs.iter_mut().zip(&mut response.raw_output_contents) {
         if let Some(marked) = marked_contents(output, raw) {
@@ -88,9 +88,9 @@ pub fn keep_lists(response: &mut ModelInferResponse) {
     }
 }
 
-/// Answers a request with its rows of every output that it wants; without `rows`, with the whole outputs. The
-/// answer is raw if the request was raw, or if an output has no typed field, because one answer must not mix
-/// the two kinds.
+/// Builds the response to a request with its rows of every output that it wants; without `rows`, with the
+/// whole outputs. The response is raw if the request was raw, or if an output has no typed field, because one
+/// response must not mix the two kinds.
 pub fn respond(
     signature: &Signature,
     request: &CheckedRequest,

@@ -1,7 +1,7 @@
 //! Builds and reads tensors of strings, byte by byte.
 //!
 //! The protocol allows any byte in BYTES, including NUL. The binding's own functions use C strings and UTF-8,
-//! so they would refuse or cut such elements. For this reason, the module needs unsafe code.
+//! so they would refuse or truncate such elements. For this reason, the module needs unsafe code.
 
 #![allow(unsafe_code)]
 
@@ -61,8 +61,8 @@ pub(crate) fn read(value: &DynValue, count: usize) -> ort::Result<StringElements
     let mut content = vec![0_u8; length];
     let mut starts = vec![0_usize; count];
     if count > 0 {
-        // SAFETY: Both buffers have the lengths that the call is told. The runtime fails if they are too
-        // short for its output.
+        // SAFETY: Both buffers have the lengths that are passed to the call. The runtime fails if they are
+        // too short for its output.
         unsafe {
             ort::Error::result_from_status((api.GetStringTensorContent)(
                 value.ptr(),

@@ -6,9 +6,9 @@ use super::task::TextTask;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Activation {
-    /// Each label is true or not, whatever the others are.
+    /// Multi-label: each label is independent of the others.
     Sigmoid,
-    /// One label is true.
+    /// Single-label: exactly one label is true.
     Softmax,
     /// The logits are the scores.
     Identity,

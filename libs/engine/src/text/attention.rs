@@ -3,7 +3,7 @@
 
 use super::graph::{GraphWriter, axis, order, to_fp32};
 
-/// Most tokens of a text whose scores for all pairs of tokens are computed at once.
+/// Maximum number of tokens of a text whose scores for all pairs of tokens are computed at once.
 pub(super) const WHOLE_TOKENS_MAX: usize = 512;
 /// Number of tokens of a longer text whose scores are computed at once.
 const BLOCK_TOKENS: i64 = 128;
@@ -80,7 +80,7 @@ impl SelfAttention {
         states: &str,
         [query, key, value]: [String; 3],
     ) -> Result<String, String> {
-        // A zero stands for the length that the axis has already.
+        // A zero represents the length that the axis has already.
         let heads = graph.integers([0, 0, self.heads, self.head_width]);
         let joined = graph.integers([0, 0, self.heads * self.head_width]);
         let mut in_heads = |layer: &str, axes: [i64; 4]| {

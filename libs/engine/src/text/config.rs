@@ -58,12 +58,12 @@ impl ModelConfig {
         class.is_some_and(|class| class.ends_with("ForSequenceClassification"))
     }
 
-    /// Numbers that the encoder gives for each token.
+    /// The hidden size: the length of the encoder's vector for each token.
     pub(super) fn width(&self) -> Option<usize> {
         self.hidden_size.or(self.dim)
     }
 
-    /// Most tokens that the encoder has positions for.
+    /// Maximum number of tokens that the encoder has positions for.
     pub(super) fn positions(&self) -> Option<usize> {
         let tokens = |positions: usize| positions.saturating_sub(self.first_position()).min(POSITIONS_MAX);
         self.max_position_embeddings.map(tokens)

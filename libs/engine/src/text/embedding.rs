@@ -1,4 +1,4 @@
-//! Makes the vector of a text, as the folder of the model says.
+//! Computes the embedding of a text, as the model's configuration specifies.
 
 use serde_json::{Map, Value};
 
@@ -12,9 +12,9 @@ pub(super) struct Embedding {
     /// `None` if the graph gives the vector itself.
     pooling: Option<Pooling>,
     steps: Vec<EmbeddingStep>,
-    /// Numbers that the graph gives for a token or, if it gives vectors, for a text.
+    /// Dimension of the graph's output for a token or, if it is already pooled, for a text.
     graph_width: usize,
-    /// Numbers in a finished vector.
+    /// Dimension of the final embedding.
     width: usize,
 }
 
@@ -54,7 +54,7 @@ impl Embedding {
         Ok(Self { pooling: None, steps: Vec::new(), graph_width, width: truncated(folder, graph_width)? })
     }
 
-    /// Makes vectors of the states of tokens. Blocking.
+    /// Computes embeddings from the hidden states of the tokens. Blocking.
     pub(super) fn from_states(
         folder: &ModelFolder<'_>,
         prompts: &Prompts,
@@ -106,7 +106,7 @@ impl Embedding {
         Ok(Self { pooling, steps, graph_width, width: truncated(folder, vector_width)? })
     }
 
-    /// Number of numbers in a vector.
+    /// Dimension of the final embedding.
     pub(super) fn width(&self) -> usize {
         self.width
     }

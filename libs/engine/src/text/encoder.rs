@@ -16,7 +16,7 @@ const PROJECTION: &str = "embeddings_project";
 
 /// The properties of a kind of encoder, and the names of its tensors.
 struct Kind {
-    /// Beginning of all names, if the file has a classifier as well.
+    /// Prefix of all names, if the file has a classifier as well.
     prefix: &'static str,
     layers: &'static str,
     query: &'static str,
@@ -211,7 +211,7 @@ impl Sizes {
     }
 }
 
-/// Sum of what the words, their positions and their types stand for.
+/// Sum of the word, position and token type embeddings.
 fn embeddings(
     graph: &mut GraphWriter<'_>,
     config: &ModelConfig,

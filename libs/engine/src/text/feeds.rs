@@ -1,4 +1,4 @@
-//! Hands the tokens of several texts to a graph. The graph names the inputs that it wants, which differ
+//! Feeds the tokens of several texts to a graph. The graph names the inputs that it wants, which differ
 //! between exporters.
 
 use bytes::Bytes;
@@ -11,7 +11,7 @@ use crate::tensor::check::{CheckedInput, CheckedRequest, InputData};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Feed {
     Tokens,
-    /// 1 for the tokens of a text, and 0 for those that fill it up.
+    /// 1 for the tokens of a text, and 0 for padding.
     Mask,
     /// 0 for the tokens of the first text, and 1 for those of the second.
     Types,
@@ -51,7 +51,7 @@ pub(super) fn for_inputs(inputs: &[TensorSpec], first_position: usize) -> Result
     inputs.iter().map(feed).collect()
 }
 
-/// Puts the texts below each other. Shorter ones are filled up with the token `filling`.
+/// Stacks the texts into a batch. Shorter ones are padded with the token `filling`.
 pub(super) fn request(feeds: &[Feed], texts: &[&TokenizedText], filling: i64) -> CheckedRequest {
     let longest = texts.iter().map(|text| text.ids.len()).max().unwrap_or_default();
     let elements = texts.len() * longest;

@@ -1,5 +1,5 @@
 //! Lists the fields of each configuration file that are honoured or known to be harmless, and refuses all others by
-//! name. A field that is null counts as absent. In a list, `*` stands for any beginning or end of a name.
+//! name. A field that is null counts as absent. In a list, `*` represents any prefix or suffix of a name.
 
 use serde_json::{Map, Value};
 
@@ -108,7 +108,7 @@ const STEP: FieldList = FieldList {
     ],
 };
 
-/// Refuses a folder with a setting that could change its answers and is not honoured. Blocking.
+/// Refuses a folder with a setting that could change its predictions and is not honoured. Blocking.
 pub(super) fn check(folder: &ModelFolder<'_>) -> Result<(), String> {
     check_companions(folder)?;
     let check_file = |name: &str, list: &FieldList| match folder.files.json(name)? {
@@ -142,7 +142,7 @@ pub(super) fn check(folder: &ModelFolder<'_>) -> Result<(), String> {
     Ok(())
 }
 
-/// Refuses files that other libraries add to a folder, and without which the model answers differently.
+/// Refuses files that other libraries add to a folder, and without which the model predicts differently.
 fn check_companions(folder: &ModelFolder<'_>) -> Result<(), String> {
     let has = |name: &&str| folder.files.others.contains_key(*name);
     if let Some(name) = SETFIT_FILES.into_iter().find(has)

@@ -18,7 +18,7 @@ const INT64: i32 = 7;
 const BOOL: i32 = 9;
 const FP16: i32 = 10;
 const BF16: i32 = 16;
-/// Place of a tensor whose data lie in another file.
+/// The data location of a tensor that is stored in another file.
 const EXTERNAL: i32 = 1;
 /// Types of attributes.
 const FLOAT: i32 = 1;
@@ -29,7 +29,7 @@ const INTS: i32 = 7;
 /// A graph that is being written. Values are known by their names.
 pub(super) struct GraphWriter<'a> {
     weights: &'a SafeTensors,
-    /// Beginning of the names of the encoder's tensors, if the file has a classifier beside the encoder.
+    /// Prefix of the names of the encoder's tensors, if the file has a classifier next to the encoder.
     prefix: &'static str,
     graph: GraphProto,
     /// Tensors of the weights that the graph has already.
@@ -146,7 +146,7 @@ impl<'a> GraphWriter<'a> {
     pub(super) fn weight(&mut self, name: &str) -> Result<String, String> {
         let weights = self.weights;
         let prefixed = format!("{}{name}", self.prefix);
-        // Files that were made of TensorFlow's have these names.
+        // Files that were converted from TensorFlow have these names.
         let former = prefixed.replace("Norm.weight", "Norm.gamma").replace("Norm.bias", "Norm.beta");
         let mut names = [prefixed.as_str(), name, former.as_str()].into_iter();
         let found = names.find_map(|name| Some((name, weights.get(name)?)));

@@ -1,5 +1,5 @@
-//! The part of a text model after its graph: makes an embedding, a label or a score of the graph's output, and
-//! declares the inputs and outputs.
+//! The head of a text model: turns the graph's output into an embedding, a label or a score, and declares the
+//! inputs and outputs.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::tensor::columns_out::OutputColumn;
 pub(super) struct Head {
     pub prompts: Prompts,
     pub query: QueryInput,
-    /// Index of the graph's output that answers texts, and the length of its last axis.
+    /// Index of the graph's output that the head reads, and the length of its last axis.
     pub graph_output: usize,
     pub graph_width: usize,
     /// Reduces the graph's output to one row for each text: its embedding, or its logits.
@@ -191,7 +191,7 @@ impl Outputs {
     }
 }
 
-/// Chooses the output that answers texts. Exporters add others.
+/// Chooses the graph output that the head reads. Exporters add others.
 fn graph_output(outputs: &[TensorSpec], classifies: bool) -> Result<GraphOutput, String> {
     let named = |name: &str| outputs.iter().position(|output| output.name == name);
     let only = || (outputs.len() == 1).then_some(0);
@@ -228,7 +228,7 @@ fn list(numbers: &[f32]) -> OutputColumn {
     OutputColumn { shape: vec![numbers.len() as i64], ..OutputColumn::from_matrix(numbers, numbers.len(), 1) }
 }
 
-/// Place of the largest score, and of the first if several are equal.
+/// Index of the largest score, and of the first if several are equal.
 fn best(scores: &[f32]) -> usize {
     let larger = |one: usize, other: usize| if scores[other] > scores[one] { other } else { one };
     (0..scores.len()).reduce(larger).unwrap_or_default()

@@ -1,12 +1,11 @@
-//! Text models, from folders as Hugging Face has them: `text` goes in, and an `embedding`, a `label` or a `score`
-//! comes out.
+//! Text models, from Hugging Face folders: `text` goes in, and an `embedding`, a `label` or a `score` comes out.
 //!
 //! ```text
 //! text → prompts → tokenizer → feeds → graph of ONNX Runtime → head → outputs
 //! ```
 //!
-//! The graph is the folder's own, or [`encoder`] writes it from `config.json`. A setting that can change an answer is
-//! honoured, or [`fields`] refuses it by name.
+//! The graph is the folder's own, or [`encoder`] writes it from `config.json`. A setting that can change a prediction
+//! is honoured, or [`fields`] refuses it by name.
 
 mod activation;
 mod attention;

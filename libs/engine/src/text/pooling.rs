@@ -1,5 +1,5 @@
-//! Makes one vector of the states that a graph gives for the tokens of a text. A wrong guess would give
-//! vectors that look right and find little, so a folder that leaves it open is refused.
+//! Pools the hidden states of a text's tokens into one vector. A wrong guess would give plausible vectors
+//! with poor retrieval quality, so a folder that does not specify its pooling is refused.
 
 use serde_json::{Map, Value};
 
@@ -12,7 +12,7 @@ pub(super) enum Pooling {
 }
 
 impl Pooling {
-    /// Decides by `1_Pooling/config.json`, unless the user has `requested` for something.
+    /// Uses `1_Pooling/config.json`, unless the user has `requested` a pooling.
     pub(super) fn new(config: Option<&Map<String, Value>>, requested: Option<&str>) -> Result<Self, String> {
         let modes = match requested {
             Some(mode) => vec![mode],

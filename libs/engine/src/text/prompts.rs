@@ -1,10 +1,10 @@
-//! Texts that a model expects before those that it reads, such as "query: ".
+//! Prompts: prefixes that a model expects before its input texts, such as "query: ".
 
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-/// Beginning of a prompt name that stands for the `input_type` of an embeddings request.
+/// Prefix of a prompt name that represents the `input_type` of an embeddings request.
 const INPUT_TYPE: &str = "input_type=";
 /// Names that clients and models use for the same kind of text, in the order in which they are tried.
 const INPUT_TYPE_SYNONYMS: [&[&str]; 2] =
@@ -25,12 +25,12 @@ pub(super) struct PromptsConfig {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Prompts {
     by_name: BTreeMap<String, String>,
-    /// Stands before the texts of requests that name no prompt.
+    /// The prefix for requests that name no prompt.
     default: String,
 }
 
 impl Prompts {
-    /// Prompts that the user has `requested` for win over those of the folder.
+    /// Prompts that the user has `requested` override those of the folder.
     pub(super) fn new(folder: PromptsConfig, requested: PromptsConfig) -> Result<Self, String> {
         let mut by_name = folder.prompts.unwrap_or_default();
         by_name.extend(requested.prompts.unwrap_or_default());

@@ -1,9 +1,9 @@
-//! Divides texts into runs. A run takes as long as its longest text times their number, so texts of like
+//! Divides texts into runs. A run takes as long as its longest text times their number, so texts of similar
 //! length run together.
 
 use crate::devices::DeviceLimits;
 
-/// Returns the places of the texts in each run. A text that is too long for any run runs alone.
+/// Returns the indexes of the texts in each run. A text that is too long for any run runs alone.
 pub(super) fn plan(lengths: &[usize], limits: &DeviceLimits) -> Vec<Vec<usize>> {
     let mut indexes: Vec<usize> = (0..lengths.len()).collect();
     indexes.sort_by_key(|index| lengths[*index]);
@@ -32,7 +32,7 @@ mod tests {
         for (lengths, tokens_max, expected) in [
             (&[8, 200, 9, 8][..], 512, vec![vec![0, 3, 2], vec![1]]),
             (&[128, 128, 128, 128, 128], 512, vec![vec![0, 1, 2, 3], vec![4]]),
-            // Filling up two texts by ten tokens each would cost more than a run.
+            // Padding two texts by ten tokens each would cost more than a run.
             (&[20, 36, 20, 30], 512, vec![vec![0, 2], vec![3, 1]]),
             (&[600, 5], 512, vec![vec![1], vec![0]]),
             // Quantised models get one text at a time.

@@ -1,4 +1,4 @@
-//! A session that takes texts, around one of ONNX Runtime that takes their tokens.
+//! A session for a text model. It tokenizes the texts, and passes the tokens to an ONNX Runtime session.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -30,12 +30,12 @@ use crate::tensor::check::{CheckedInput, CheckedRequest, InputData};
 
 /// Optional input for the name of a prompt, which models with prompts have.
 pub const PROMPT_NAME: &str = "prompt_name";
-/// Most texts whose tokens are held at once. That is enough to find texts of similar length.
+/// Maximum number of texts whose tokens are held at once. That is enough to find texts of similar length.
 const TEXTS_TOGETHER_MAX: usize = 1_024;
 /// Length of the run that frees the memory after a long text.
 const FREEING_RUN_TOKENS: usize = 4;
 /// Text for warming up, and for measuring how many texts should run together. It is as short as a query,
-/// since longer texts gain little by company.
+/// since longer texts gain little from batching.
 const SAMPLE: &str = "a a a a a a";
 
 /// One session. Call `fill` first, then `run`.
@@ -46,26 +46,26 @@ pub(crate) struct TextSession {
     rows: Result<Vec<TextRow>, String>,
 }
 
-/// The parts of a model beside its graph, which do not change.
+/// The parts of a model other than its graph, which do not change.
 struct TextModel {
     tokenizer: TextTokenizer,
     head: Head,
     feeds: Vec<Feed>,
     /// Number of tokens for which the model has an embedding, if it is known.
     vocabulary: Option<usize>,
-    /// Why the answers can differ from those of release 4f25d02.
+    /// Why the predictions can differ from those of release 4f25d02.
     correction: Option<&'static str>,
-    /// Token that fills up shorter texts.
+    /// The padding token.
     filling: i64,
-    /// False if the texts of one run would change each other's answers.
+    /// False if the texts of one run would change each other's predictions.
     shares_runs: bool,
     declared: Signature,
     kinds: Vec<OutputKind>,
-    /// Counts texts that were longer than the model reads.
+    /// Counts texts that were truncated to the model's token limit.
     texts_cut: Option<IntCounter>,
 }
 
-/// A text with what was sent beside it.
+/// A text with the other inputs of its row.
 #[derive(Clone)]
 struct TextRow {
     text: Bytes,
@@ -128,7 +128,7 @@ impl TextSession {
         self.graph.runs_on_one_thread()
     }
 
-    /// For each output, the JSON list of the classes that its columns stand for.
+    /// For each output, the JSON list of the classes that its columns represent.
     pub(crate) fn classes(&self) -> Vec<Option<Arc<str>>> {
         self.model.head.columns(&[]).into_iter().map(|column| column.classes).collect()
     }
@@ -137,7 +137,7 @@ impl TextSession {
         &self.model.declared
     }
 
-    /// Explains why the answers can differ from those of release 4f25d02; `None` if they cannot.
+    /// Explains why the predictions can differ from those of release 4f25d02; `None` if they cannot.
     pub(crate) fn correction(&self) -> Option<&str> {
         self.model.correction
     }
@@ -160,8 +160,8 @@ impl TextSession {
         self.rows = Ok(vec![sample; texts]);
     }
 
-    /// Answers the texts in their order. They run in several runs of the graph, so that texts of like length
-    /// run together. Blocking.
+    /// Processes the texts in their order. They run in several runs of the graph, so that texts of similar
+    /// length run together. Blocking.
     pub(crate) fn run(&mut self, stop: &RunStop, limits: DeviceLimits) -> Result<RunOutput, RunError> {
         match self.run_within(stop, limits) {
             Err(error) if error.lacks_memory() && limits != DeviceLimits::CPU => {
@@ -201,7 +201,7 @@ impl TextSession {
                     was_cut: true,
                 };
                 graph.fill(&[Arc::new(feeds::request(&model.feeds, &[&short], model.filling))]);
-                // The answers are complete, so a failure costs only the memory.
+                // The outputs are complete, so a failure costs only the memory.
                 drop(graph.run_and_free_memory(stop));
             }
         }
@@ -264,8 +264,8 @@ impl TextModel {
             (tokenizer.is_corrected, "texts are now tokenized as in Python"),
             (is_graph_corrected, "positions and normalization are now computed as in Python"),
         ];
-        // Without a mask, padding would change an answer. A decoder that classifies finds the end of a text by the
-        // padding token.
+        // Without a mask, padding would change a prediction. A decoder that classifies finds the end of a text by
+        // the padding token.
         let can_pad = feeds.contains(&Feed::Mask)
             && (config.pad_token_id.is_some()
                 || folder.files.graph.is_none()
@@ -315,7 +315,7 @@ impl TextModel {
         Ok(texts.iter().enumerate().map(row).collect())
     }
 
-    /// Returns the numbers that answer this many texts. Each text has equally many.
+    /// Returns the output values for this many texts. Each text has the same number of values.
     fn numbers(&self, ran: &RunOutput, texts: usize) -> Result<Vec<f32>, String> {
         let output = &ran.columns[self.head.graph_output];
         let rows = output.shape.first();

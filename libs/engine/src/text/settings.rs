@@ -11,7 +11,7 @@ use super::task::TextTask;
 use crate::LoadError;
 use crate::bundle::{OPTIONS, TextFiles};
 
-/// The file may lie in the folder from the beginning; `starling model push` writes it from its flags.
+/// The file may already be in the folder; `starling model push` writes it from its flags.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct TextSettings {
@@ -19,7 +19,8 @@ pub(super) struct TextSettings {
     /// Replaces the folder's own limit on the tokens of a text.
     pub max_tokens: Option<usize>,
     pub pooling: Option<String>,
-    /// Whether vectors get the length 1, if the folder has no `modules.json`. Without it they do.
+    /// Whether vectors are normalized to unit length, if the folder has no `modules.json`. The default is
+    /// true.
     pub normalize: Option<bool>,
     prompts: Option<BTreeMap<String, Option<String>>>,
     default_prompt_name: Option<String>,
@@ -46,7 +47,7 @@ pub(crate) struct StepOptions(Map<String, Value>);
 impl StepOptions {
     const NAMES: [&str; 6] = ["task", "pooling", "prompts", "default_prompt_name", "max_tokens", "normalize"];
 
-    /// Reads them from the chain's folder. Blocking.
+    /// Reads the options from the chain's folder. Blocking.
     pub(crate) fn read(folder: &Path) -> Self {
         let text = std::fs::read_to_string(folder.join(OPTIONS)).unwrap_or_default();
         let mut options: Map<_, _> =
@@ -59,7 +60,7 @@ impl StepOptions {
         self.0.keys().next()
     }
 
-    /// Puts them over the settings in the step's own folder. Blocking.
+    /// Overrides the settings in the step's own folder with these options. Blocking.
     pub(super) fn apply(&self, files: &TextFiles) -> Result<TextSettings, LoadError> {
         let mut options: Map<_, _> = files.json(OPTIONS)?.unwrap_or_default();
         if let Some(name) = options.keys().find(|name| !Self::NAMES.contains(&name.as_str())) {

@@ -1,4 +1,5 @@
-//! The steps after the pooling of a vector: dense layers, layer normalization, and a length of 1.
+//! The steps after the pooling of a vector: dense layers, layer normalization, and normalization to unit
+//! length.
 
 use serde::Deserialize;
 
@@ -101,7 +102,7 @@ fn normalise(mut vector: Vec<f32>) -> Vec<f32> {
     vector
 }
 
-/// A dense layer, which is small beside the graph.
+/// A dense layer, which is small compared with the graph.
 pub(super) struct Dense {
     /// One row for each number of the result.
     weight: Vec<f32>,
@@ -149,7 +150,7 @@ impl Dense {
         Ok(Self { weight, bias, width: config.in_features, function, has_default_function })
     }
 
-    /// Number of numbers that the layer takes, and that it gives.
+    /// The layer's input and output dimensions.
     pub(super) fn widths(&self) -> (usize, usize) {
         (self.width, self.bias.len())
     }

@@ -47,7 +47,7 @@ impl TextTask {
         let infers = labels.iter().any(|label| label.to_lowercase().starts_with("entail"));
         let is_current = !folder.has_legacy_signature;
         Ok(match count {
-            // The trainer of transformers writes a problem type for raters of single texts and for rerankers alike.
+            // The trainer of transformers writes a problem type both for single-text scorers and for rerankers.
             1 if is_current && folder.model.problem_type.is_some() && !folder.is_cross_encoder() => {
                 (Self::Regression, QueryInput::Optional)
             }

@@ -1,5 +1,5 @@
-//! Tests with whole folders, against the answers of sentence-transformers and transformers to the same texts.
-//! `tests/models/make_text_models.py` makes the folders.
+//! Tests with whole folders, against the predictions of sentence-transformers and transformers to the same
+//! texts. `tests/models/make_text_models.py` makes the folders.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -109,7 +109,7 @@ fn a_classifier_and_a_reranker_give_the_scores_of_python() {
     );
     assert_eq!(columns[2].classes.as_deref(), Some(r#"["question","complaint","praise"]"#));
 
-    // The weights have two bytes, and tokenizer.json would cut texts after four tokens.
+    // The weights have two bytes, and tokenizer.json would truncate texts after four tokens.
     let texts = ["it is late.", "the cafe", ""];
     let columns = answer(&folder("relevance"), &[("query", &["where is my parcel"]), ("text", &texts)]);
     assert_eq!((columns.len(), &columns[0].shape[..]), (1, &[3][..]));

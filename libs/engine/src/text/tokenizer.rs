@@ -1,4 +1,4 @@
-//! Turns texts into tokens, and cuts those that are longer than the model reads.
+//! Tokenizes texts, and truncates those that exceed the model's token limit.
 
 use std::borrow::Cow;
 
@@ -13,7 +13,7 @@ use super::folder::{LibraryVersion, ModelFolder};
 use super::tokenizer_files;
 use crate::bundle::TRANSFORMER_CONFIG;
 
-/// Most tokens of a text if no file sets a limit.
+/// Maximum number of tokens of a text if no file sets a limit.
 const TOKENS_MAX_DEFAULT: usize = 512;
 /// Fewest tokens that leave room for a word between the special tokens.
 const TOKENS_MAX_LEAST: usize = 8;
@@ -25,8 +25,8 @@ const BYTES_PER_TOKEN: usize = 8;
 const GROWTH: usize = 4;
 /// Tokens that are read beyond the limit, because those of a word that was cut in two can be wrong.
 const SPARE_TOKENS: usize = 128;
-/// Most bytes of a text that are tokenized for a model with a usual limit. If they give too few tokens, nearly all of
-/// them are white space or one endless word.
+/// Maximum number of bytes of a text that are tokenized for a model with a usual limit. If they give too few tokens,
+/// nearly all of them are white space or one endless word.
 const TEXT_BYTES_MAX: usize = 1 << 18;
 /// Earlier versions of sentence-transformers strip each text and lower its case before they tokenize it.
 const UNPREPARED_EMBEDDINGS_SINCE: LibraryVersion = (5, 4);
@@ -35,7 +35,7 @@ const UNPREPARED_PAIRS_SINCE: LibraryVersion = (4, 0);
 /// All sessions of a version share one.
 pub(super) struct TextTokenizer {
     tokenizer: Tokenizer,
-    /// Most tokens of a text, with its special tokens.
+    /// Maximum number of tokens of a text, with its special tokens.
     tokens_max: usize,
     truncation: TruncationDirection,
     /// White space around a text does not count.
@@ -116,7 +116,7 @@ impl TextTokenizer {
         self.tokens(&first, second.as_deref()).map_err(|error| error.to_string())
     }
 
-    /// Does to a text what sentence-transformers does before it tokenizes.
+    /// Preprocesses a text as sentence-transformers does before it tokenizes.
     fn prepared<'a>(&self, text: &'a str) -> Cow<'a, str> {
         // Python also counts four control characters as white space.
         let is_space =
@@ -132,7 +132,8 @@ impl TextTokenizer {
         let (mut first, mut is_whole) = self.encode(first_text, max_length)?;
         let mut second = None;
         if let Some(text) = second_text {
-            // If both texts are cut, the longer one keeps the odd token, so it must be known which one that is.
+            // If both texts are truncated, the longer one keeps the odd token, so it must be known which one
+            // that is.
             let (encoding, is_second_whole) = self.encode(text, max_length.max(first.len()))?;
             if !is_whole && encoding.len() >= first.len() {
                 (first, is_whole) = self.encode(first_text, usize::MAX)?;
@@ -145,8 +146,8 @@ impl TextTokenizer {
         let limit =
             TruncationParams { max_length, direction: self.truncation, ..TruncationParams::default() };
         let (mut first, mut second) = truncate_encodings(first, second, &limit)?;
-        // Removes the pieces that were cut off. Otherwise `post_process` would join each piece of one text
-        // with each piece of the other.
+        // Removes the overflow from truncation. Otherwise `post_process` would join each chunk of one text
+        // with each chunk of the other.
         let cut_off = |text: &mut Encoding| !text.take_overflowing().is_empty();
         let was_cut = cut_off(&mut first) | second.as_mut().is_some_and(cut_off) | !is_whole;
         // Tokenizing a pair in one call does this, and some post-processors rely on it.

@@ -1,5 +1,6 @@
-//! The tokenizer classes of transformers, and how each changes what `tokenizer.json` says. transformers 4 takes the
-//! file and applies a few settings to it. transformers 5 takes only the vocabulary, and the class supplies the rest.
+//! The tokenizer classes of transformers, and how each changes the settings in `tokenizer.json`. transformers 4
+//! takes the file and applies a few settings to it. transformers 5 takes only the vocabulary, and the class supplies
+//! the rest.
 
 use serde_json::{Value, json};
 
@@ -137,7 +138,7 @@ impl TokenizerClass {
         stages
     }
 
-    /// Returns the stages as transformers 5 builds them, and as all versions do for a plain list of words.
+    /// Returns the stages as transformers 5 builds them, and as all versions do for a plain vocabulary file.
     pub(super) fn rebuild(self, saved: Stages, config: &TokenizerConfig) -> Stages {
         let character_map =
             normalizers(&saved.normalizer).iter().find(|part| part["type"] == "Precompiled").cloned();

@@ -18,8 +18,8 @@ use crate::bundle::{ADDED_TOKENS, SPECIAL_TOKENS, TOKENIZER, TOKENIZER_CONFIG, V
 
 const SPECIAL_TOKEN_FIELDS: [&str; 7] =
     ["bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token"];
-/// Smallest part of the model's vocabulary that its own tokenizer has, unless only the tokens are missing by which
-/// models round their vocabulary up.
+/// Minimum share of the model's vocabulary that its tokenizer must have, unless only the padding of the vocabulary
+/// size is missing.
 const VOCABULARY_PART_MIN: f64 = 0.9;
 const VOCABULARY_ROUNDING_MAX: usize = 128;
 
@@ -29,7 +29,7 @@ pub(super) struct TokenizerConfig(Map<String, Value>);
 
 pub(super) struct LoadedTokenizer {
     pub tokenizer: Tokenizer,
-    /// The end at which a long text is cut.
+    /// The end at which a long text is truncated.
     pub truncation: TruncationDirection,
     pub model_max_length: Option<f64>,
     /// Whether the second text of a pair has its own token type.
@@ -125,7 +125,7 @@ pub(super) fn load(folder: &ModelFolder<'_>, lower_case: bool) -> Result<LoadedT
             ));
         }
     };
-    // A class that is only guessed from the model_type gives way to a tokenizer.json of another kind.
+    // A class that is only guessed from the model_type is overridden by a tokenizer.json of another kind.
     let is_guessed = !config.field("tokenizer_class").is_string() && folder.model.tokenizer_class.is_none();
     if is_guessed && class.algorithm().is_some_and(|needed| needed != algorithm(&tokenizer)) {
         class = TokenizerClass::Generic;
@@ -166,7 +166,7 @@ pub(super) fn load(folder: &ModelFolder<'_>, lower_case: bool) -> Result<LoadedT
         Some(names) => names.iter().any(|name| name == "token_type_ids"),
         None => class.gives_token_types(version),
     };
-    // A list of words was always read with the defaults of BERT.
+    // A vocabulary file was always read with the defaults of BERT.
     let is_plain_bert = class != TokenizerClass::MpNet
         && !lower_case
         && !tokenizer.get_encode_special_tokens()
@@ -206,7 +206,7 @@ fn configure(
     config: &TokenizerConfig,
     class: TokenizerClass,
 ) -> tokenizers::Result<bool> {
-    // Many files cut and pad all texts to 128 tokens, which the libraries override in each call.
+    // Many files truncate and pad all texts to 128 tokens, which the libraries override in each call.
     tokenizer.with_truncation(None)?;
     tokenizer.with_padding(None);
     let fingerprint = |tokenizer: &Tokenizer| {
@@ -312,7 +312,7 @@ fn post_processor(
     })
 }
 
-/// Refuses the tokenizer of another model, whose tokens would stand for other words. Its size is given without and
+/// Refuses the tokenizer of another model, whose tokens would represent other words. Its size is given without and
 /// with the added tokens.
 fn check_vocabulary([base, all]: [usize; 2], model: Option<usize>) -> Result<(), String> {
     let Some(model) = model else { return Ok(()) };

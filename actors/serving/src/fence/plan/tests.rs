@@ -34,7 +34,7 @@ impl Leader {
         leader
     }
 
-    /// Creates a leader with a fence that all nodes have heard of, and with a prepared switch.
+    /// Creates a leader with a fence that all nodes have acknowledged, and with a prepared switch.
     fn switching(when_cut_off: WhenCutOff) -> Self {
         let mut leader = Self::new(when_cut_off);
         leader.cluster.settle("digits");
@@ -60,7 +60,7 @@ impl Leader {
         plan(&FenceInput { state, words, departures, leads_since: *started, now: *now }, seen)
     }
 
-    /// The nodes that the next step names: those that acknowledged, and those that are cut off.
+    /// The nodes that the next step names: those that acknowledged, and those that are partitioned.
     fn witnesses(&mut self) -> Option<(Vec<NodeId>, Vec<NodeId>)> {
         match self.steps().commands.pop()? {
             FenceCommand::Activate { witnesses, .. } | FenceCommand::Settle { witnesses, .. } => {

@@ -1,4 +1,4 @@
-//! The asking end of a connection: sends requests and passes each answer to its caller.
+//! The client side of a direct connection: sends requests and passes each response to its caller.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -67,7 +67,7 @@ impl DirectClient {
         ))
     }
 
-    /// Distributes answers until the connection ends, and returns the reason.
+    /// Distributes responses until the connection ends, and returns the reason.
     pub(super) async fn run(&self, connection: &mut Connection) -> CloseReason {
         let mut timer = tokio::time::interval(TIMER_ALWAYS_DUE_WITHIN);
         timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -92,7 +92,7 @@ impl DirectClient {
         }
     }
 
-    /// Fails all waiting requests, because no more answers will arrive.
+    /// Fails all waiting requests, because no more responses will arrive.
     pub(super) fn end(&self, over: &CloseReason) {
         let mut state = self.state.lock();
         state.over.get_or_insert_with(|| over.to_string());
@@ -105,7 +105,7 @@ impl DirectClient {
         state.is_leaving || state.over.is_some()
     }
 
-    /// Sends a request. `None` if it does not suit this connection or too many are on their way.
+    /// Sends a request. `None` if it does not suit this connection or too many are in flight.
     pub(super) fn request(
         self: &Arc<Self>,
         forwarded: Forwarded<'_>,
@@ -143,7 +143,7 @@ impl DirectClient {
         match frame.kind {
             FrameKind::Answer | FrameKind::Refusal => {
                 if let Some(waiting) = state.waiting.remove(&frame.id) {
-                    // If the request has just been cancelled, no caller waits for the answer.
+                    // If the request has just been cancelled, no caller waits for the response.
                     let _ = waiting.send(frame);
                 }
             }
@@ -212,8 +212,8 @@ pub(crate) struct PendingCall {
 }
 
 impl PendingCall {
-    /// Returns the answer without copying its contents. Fails with [`InferError::Unavailable`] if the peer or
-    /// the connection is gone.
+    /// Returns the response without copying its contents. Fails with [`InferError::Unavailable`] if the peer
+    /// or the connection is gone.
     pub(crate) async fn answer(mut self) -> Result<ForwardResponse, InferError> {
         let reply = (&mut self.reply).await;
         self.is_settled = true;

@@ -3,10 +3,9 @@
 //!
 //! Such a connection uses the peer port, like every call between nodes. It has the same TLS, with an ALPN
 //! protocol of its own. It starts with a mark that HTTP/2 never starts with, followed by the usual identity
-//! check. Then frames go both ways: requests and
-//! cancellations to the peer, answers and refusals back. Some requests use the ordinary gRPC channel instead:
-//! large ones, those beyond the limit of a connection, those that are not on a core, and those to peers
-//! without this protocol.
+//! check. Then frames go both ways: requests and cancellations to the peer, responses and refusals back. Some
+//! requests use the ordinary gRPC channel instead: large ones, those beyond the limit of a connection, those
+//! that are not on a core, and those to peers without this protocol.
 
 mod client;
 mod frame;
@@ -22,7 +21,7 @@ pub(crate) use server::serve;
 
 use std::time::Duration;
 
-/// Most requests in progress on one connection.
+/// Maximum number of requests in progress on one connection.
 const REQUESTS_MAX: usize = 256;
 /// Larger requests use the ordinary channel, so that they do not delay small ones.
 const REQUEST_BYTES_MAX: usize = 1 << 20;

@@ -1,5 +1,5 @@
-//! The answering end of a connection: reads requests on a core, runs each one there as a separate task, and
-//! sends back the outcome.
+//! The server side of a direct connection: reads requests on a core, runs each one there as a separate task,
+//! and sends back the outcome.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,10 +23,10 @@ use crate::peers::forward::FORWARD_BYTES_MAX;
 use crate::peers::forward_status::to_refusal;
 use crate::scheduling::local::core::ReadRequest;
 
-/// After it was told that this node is leaving, a peer hangs up within this time.
+/// A peer disconnects within this time after it is notified that this node is leaving.
 const FAREWELL_MAX: Duration = Duration::from_secs(1);
 
-/// Serves a connection until the peer hangs up or, once `end` is cancelled, until all its requests are
+/// Serves a connection until the peer disconnects or, once `end` is cancelled, until all its requests are
 /// answered. If the connection breaks, running requests are cancelled. `own` is the identity that callers
 /// must address.
 pub(crate) async fn serve<A>(
@@ -190,7 +190,7 @@ impl Drop for Reply {
     fn drop(&mut self) {
         if !self.is_sent {
             // The core is shutting down or the task panicked. If the peer cancelled the request, it ignores
-            // this answer.
+            // this response.
             self.send_once(Err(InferError::Unavailable("the request was aborted on the peer".to_owned())));
         }
     }

@@ -1,4 +1,4 @@
-//! Tests both ends of a connection with generated answers.
+//! Tests both ends of a connection with generated responses.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -348,7 +348,7 @@ async fn a_large_answer_that_is_read_late_arrives_whole() {
         let (client, mut connection) =
             DirectClient::open(&address, tls, identity(1, 7), NodeId::new(ASKED)).await.unwrap();
         let pending = Sender::new(b"a").ask(&client).unwrap();
-        // One poll sends the request. The answer then fills the socket's buffers.
+        // One poll sends the request. The response then fills the socket's buffers.
         assert!(client.run(&mut connection).now_or_never().is_none());
         eventually("the peer has answered", || answered.load(SeqCst) == 1).await;
         tokio::spawn(async move { client.run(&mut connection).await });

@@ -43,9 +43,9 @@ pub(super) enum Phase {
 pub(super) enum Recent {
     /// Its model has had no idle time so far.
     NoIdleTime,
-    /// It is kept for the idle time, counted from this time.
+    /// The version is kept for the idle time, counted from this time.
     Since(Instant),
-    /// It has made room for versions that were loaded later.
+    /// Versions that were loaded later have displaced it from the recent versions.
     Superseded,
 }
 
@@ -57,11 +57,11 @@ pub(super) struct Entry {
     pub(super) file_bytes: u64,
     /// The memory that it took when it was last measured; `None` before its first load.
     pub(super) measured_bytes: Option<u64>,
-    /// As it was when the version was last queued.
+    /// The version's priority when it was last queued.
     pub(super) turn: MemoryPriority,
     /// Whether memory was short for it, and it has not been loaded since.
     pub(super) has_given_way: bool,
-    /// The end of its last unload, if that has made room.
+    /// The end of its last unload, if that was an eviction.
     pub(super) displaced_at: Option<Instant>,
     /// The last failure since it was loaded or prepared. A lack of memory ends with the next attempt.
     failure: Option<LoadFailure>,
@@ -76,7 +76,7 @@ pub(super) struct Entry {
 /// The facts about a version that may make a load due before its time.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Demand {
-    /// Whether it may take the place of other versions.
+    /// Whether the version may evict others.
     pub(super) is_needed_now: bool,
     pub(super) is_awaited: bool,
     /// Whether the route's weights name it.
@@ -125,7 +125,7 @@ impl Entry {
     /// Called before a version that is not queued yet enters the queue.
     pub(super) fn try_again(&mut self, demand: Demand, now: Instant) {
         if self.may_fit_now(demand) {
-            // Requests wait for the load, which takes the place of the version that had the traffic.
+            // Requests wait for the load, which evicts the version that had the traffic.
             self.has_given_way = true;
         } else if matches!(self.phase, Phase::Failed { retry_at } if now < retry_at) {
             self.hurried_at = Some(now);

@@ -13,9 +13,9 @@ use crate::routing::routing_table::VersionId;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Admission {
     Start,
-    /// Other versions are making room, or will be able to.
+    /// Other versions are being evicted, or can be later.
     Wait,
-    /// Nothing waits for the version, so it takes no other version's place.
+    /// Nothing waits for the version, so it evicts no other version.
     LeaveOut,
     Refuse(LoadFailure),
 }
@@ -33,7 +33,7 @@ fn is_leaving(input: &PlacementInput<'_>, (id, entry): (&VersionId, &Entry)) -> 
         && model.is_some_and(|model| !input.nodes.get(model, id.ordinal).contains(&input.this_node))
 }
 
-/// Whether a version may take the place of others. Otherwise versions in use would displace each other for ever.
+/// Whether a version may evict others. Otherwise versions in use would displace each other for ever.
 fn is_needed_now(input: &PlacementInput<'_>, name: &ModelName, id: VersionId) -> bool {
     ranked(input, name, id).is_none_or(|(rank, _)| !rank.gives_way())
         || input.view.is_awaited(id) && input.view.holders(id).is_empty()
@@ -66,7 +66,7 @@ impl Work {
         self.models.get(name)?.entries.get(&id)?.measured_bytes
     }
 
-    /// Whether a load that takes `needed` bytes leaves room for all that are queued, in any order.
+    /// Whether a load that takes `needed` bytes leaves enough memory for all queued loads, in any order.
     fn has_room_for_queue(&self, budget: u64, needed: u64) -> bool {
         let queued = self.queue.values().map(|order| footprint(&order.version, None).while_loading());
         queued.fold(self.memory.total().saturating_add(needed), u64::saturating_add) <= budget
@@ -79,7 +79,7 @@ impl Work {
 }
 
 impl PlacementFollower {
-    /// Decides about a load, and begins the unloads that make room for it.
+    /// Decides whether a load may start, and starts the evictions that it needs.
     pub(super) fn admit(&self, work: &mut Work, input: &PlacementInput<'_>, order: &LoadOrder) -> Admission {
         let budget = self.model_memory;
         let needed = work.footprint_of(order).while_loading();
@@ -91,7 +91,7 @@ impl PlacementFollower {
             // The files of the running loads are about to be freed.
             return if work.loads_running > 0 { Admission::Wait } else { Admission::LeaveOut };
         }
-        // A version that fits now may still take the room of one that is queued, and has an earlier turn.
+        // A version that fits now may still take memory that a queued version with a higher priority needs.
         let lack = (budget.is_strict && !work.has_room_for_queue(budget.bytes, needed) || !fits_now)
             .then(|| self.lack_of_room(work, input, &order.key.model, order.id, order.turn))
             .flatten();
@@ -110,8 +110,8 @@ impl PlacementFollower {
         Admission::Start
     }
 
-    /// Says why a version does not fit beside those that cannot be unloaded. A version that is ready is judged by the
-    /// Raft log, and only a new one also by what this node has measured.
+    /// Explains why a version does not fit next to those that cannot be unloaded. Sizes come from the Raft log. Only
+    /// for a new version do this node's measurements count too.
     fn lack_of_room(
         &self,
         work: &Work,
@@ -153,8 +153,8 @@ impl PlacementFollower {
         Some(LoadFailure { lacks_memory: true, ..LoadFailure::new(reason, refused) })
     }
 
-    /// A load may begin before the push has recorded the version's size. So a new version is judged again when it has
-    /// been measured, before any node learns that it is loaded.
+    /// A load may begin before the push has recorded the version's size. So a new version is checked again when it
+    /// has been measured, before any node learns that it is loaded.
     pub(super) fn refuse_oversized_pushes(&self, work: &mut Work, input: &PlacementInput<'_>) {
         for (name, id) in std::mem::take(&mut work.just_loaded) {
             let turn = work.entry(&name, id).map(|entry| entry.turn).filter(|turn| turn.rank == Rank::Pushed);
@@ -168,7 +168,7 @@ impl PlacementFollower {
         }
     }
 
-    /// Unloads the versions that may give way if others have turned out larger than expected, or have grown.
+    /// Evicts versions if others have turned out larger than expected, or have grown.
     pub(super) fn return_to_budget(&self, work: &mut Work, input: &PlacementInput<'_>) {
         let budget = self.model_memory.bytes;
         if work.memory.total() > budget

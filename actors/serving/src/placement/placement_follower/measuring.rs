@@ -1,4 +1,4 @@
-//! Measures the loaded Python models again and again, because they may grow or start workers.
+//! Measures the loaded Python models periodically, because they may grow or start workers.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -56,7 +56,8 @@ impl Work {
         for (id, bytes) in sizes {
             let model = self.measuring.versions.get(&id).and_then(|(model, _)| self.models.get_mut(model));
             match model.and_then(|model| model.entries.get_mut(&id)) {
-                // Without a process, it is between two of them, or was measured before it was loaded again.
+                // Zero bytes means that the version's process is restarting, or that it was measured before a
+                // reload.
                 Some(Entry { phase: Phase::Loaded { .. }, .. }) if bytes == 0 => {}
                 Some(Entry { phase: Phase::Loaded { .. }, measured_bytes, .. }) => {
                     *measured_bytes = Some(bytes);

@@ -1,5 +1,5 @@
 //! Lends the unused part of the memory budget to the extra instances of Python models. No other decision counts that
-//! memory, so it is taken back before any version gives way.
+//! memory, so it is taken back before any version is evicted.
 
 use std::cmp::Reverse;
 

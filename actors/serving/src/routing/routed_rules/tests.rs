@@ -1,4 +1,4 @@
-//! Tests that rules come before weights, in order, and that shadows are drawn for each decision.
+//! Tests that rules come before weights, in order, and that shadows are sampled for each decision.
 
 use http::{HeaderMap, HeaderName};
 use starling_domain::routes::rules::{Attribute, Condition, Rule, Test};

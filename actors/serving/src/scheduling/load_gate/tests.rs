@@ -108,7 +108,7 @@ struct Outcome {
 }
 
 /// Simulates an open loop with exponential pauses, for the time in which this many rows could be answered.
-/// Ignores the answers of the first 200 full runs. Every caller gives up after `timeout`.
+/// Ignores the responses of the first 200 full runs. Every caller gives up after `timeout`.
 fn simulate(model: Model, load: f64, rows: u32, bound: QueueTime, timeout: Option<Duration>) -> Outcome {
     let mut random = 0x9E37_79B9_7F4A_7C15_u64;
     let mut uniform = move || {
@@ -259,8 +259,8 @@ fn a_closed_loop_of_64_callers_of_a_fast_model_is_never_refused() {
     }
 }
 
-/// Simulates callers after an overload. Each waits for its answer, and sends the next request as soon as it
-/// has the answer or is refused. Returns the refusals in each second.
+/// Simulates callers after an overload. Each waits for its response, and sends the next request as soon as it
+/// has the response or is refused. Returns the refusals in each second.
 fn closed_loop_after_overload(model: Model, callers: usize, seconds: usize) -> Vec<u32> {
     let started = Instant::now();
     let mut gate = LoadGate::new(QueueTime::Adaptive);

@@ -1,13 +1,13 @@
-//! Detects runs that hold up their core. A run is long if it is still in progress from one look to the next.
-//! Only the time between looks counts, not the time since the run began, so that a pause of the whole machine
-//! does not make a short run look long. Pure.
+//! Detects runs that block their core. A run is long if it is still in progress from one check to the next.
+//! Only the time between checks counts, not the time since the run began, so that a pause of the whole
+//! machine does not make a short run look long. Pure.
 
 use std::time::{Duration, Instant};
 
-/// Interval between looks.
+/// Interval between checks.
 pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// A run that was first seen this long ago is long. This is less than the interval between looks, because a
-/// look may come slightly early.
+/// A run that was first seen this long ago is long. This is less than the interval between checks, because a
+/// check may come slightly early.
 const LONG: Duration = Duration::from_millis(80);
 
 /// The run that was last seen on one core.
@@ -68,7 +68,7 @@ mod tests {
         let mut runs = LongRuns::default();
         let started = Instant::now();
         let after_the_pause = started + Duration::from_secs(3);
-        // The missed looks follow in quick succession.
+        // The missed checks follow in quick succession.
         assert!(!runs.evaluate(Some(started), after_the_pause));
         assert!(!runs.evaluate(Some(started), after_the_pause + SHORT));
         assert!(!runs.evaluate(None, after_the_pause + LOOK_EVERY));

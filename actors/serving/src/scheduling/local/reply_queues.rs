@@ -1,6 +1,6 @@
-//! Hands the answers of one run, found by another thread, to a core together. If they came one by one, each
-//! would wake the core and a single client, which would then send its next request alone, and the next runs
-//! would have only a row or two.
+//! Delivers all responses of a run on another thread to their core at once. One by one, each would wake the
+//! core and a single client, which would then send its next request alone, so later batches would have only a
+//! row or two.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -17,7 +17,7 @@ use crate::timed_response::TimedResponse;
 const CORES_MAX: usize = 256;
 static QUEUES: [ReplyQueue; CORES_MAX] = [const { ReplyQueue::new() }; CORES_MAX];
 
-/// An answer with the channel to its caller.
+/// A response with the channel to its caller.
 struct Reply {
     caller: oneshot::Sender<Result<TimedResponse, InferError>>,
     answer: TimedResponse,
@@ -87,7 +87,7 @@ pub async fn send_replies() {
     .await
 }
 
-/// The answers of one run, on their way to the cores that sent the requests.
+/// The responses of one run, on their way to the cores that sent the requests.
 #[derive(Default)]
 pub(crate) struct RunReplies {
     replies: Vec<(usize, Reply)>,
@@ -111,7 +111,7 @@ impl RunReplies {
         }
     }
 
-    /// Hands over the answers and wakes each core once.
+    /// Hands over the responses and wakes each core once.
     pub(crate) fn send(mut self) {
         while let Some((home, _)) = self.replies.first() {
             let home = *home;
@@ -149,7 +149,7 @@ mod tests {
         }
     }
 
-    /// Creates the answers of a run for callers on these cores, with their receivers.
+    /// Creates the responses of a run for callers on these cores, with their receivers.
     fn run_for(homes: &[Option<usize>]) -> (RunReplies, Replies) {
         let mut of_run = RunReplies::default();
         let replies = homes.iter().enumerate().map(|(number, home)| {

@@ -6,7 +6,7 @@ use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec};
 use starling_engine::tensor::check::CheckedRequest;
 
-/// Rows up to this size in bytes are always usual. With 64 numbers on each side, even an operator that
+/// Rows up to this size in bytes always count as typical. With 64 numbers on each side, even an operator that
 /// multiplies every number with every other takes little time.
 const ROW_BYTES: usize = 16 << 10;
 

@@ -1,7 +1,7 @@
 //! Keeps the instances that have no thread because they were idle, and wakes them when there is work.
 //!
 //! An instance parks under the lock of the queue, and only if no request waits. A request therefore finds
-//! either a thread that will look at the queue again, or a parked instance to wake.
+//! either a thread that will poll the queue again, or a parked instance to wake.
 
 use std::sync::Arc;
 
@@ -48,7 +48,7 @@ impl RequestQueue {
         may_park
     }
 
-    /// Makes every instance look at the queue, and check whether it is stopped.
+    /// Makes every instance poll the queue, and check whether it is stopped.
     pub(crate) fn wake_all(&self) {
         let parked = std::mem::take(&mut self.state.lock().parked);
         self.arrived.notify_all();

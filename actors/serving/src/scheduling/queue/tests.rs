@@ -374,7 +374,7 @@ fn an_idle_taker_is_woken_to_stop() {
     assert!(taker.join().unwrap());
 }
 
-/// Recent runs were large, so a single request calls no instance at once. But the busy instance hangs.
+/// Recent runs were large, so a single request wakes no instance at once. But the busy instance hangs.
 #[tokio::test]
 async fn a_request_is_not_left_to_an_instance_that_hangs() {
     let parallelism = Parallelism { instances: 2, max_rows: 2 };

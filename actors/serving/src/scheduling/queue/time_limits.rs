@@ -28,7 +28,7 @@ impl TimeLimits {
     }
 
     /// Latest time until which the request may wait for others to share its run of length `run`. This is half
-    /// of the time to spare, because the answer also needs time to travel.
+    /// of the time to spare, because the response also needs time to travel.
     pub(super) fn join_by(&self, run: Duration) -> Option<Instant> {
         let time = self.start_by()?.saturating_duration_since(self.queued_at);
         self.queued_at.checked_add(time.saturating_sub(run) / 2)

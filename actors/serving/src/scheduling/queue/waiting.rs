@@ -22,7 +22,7 @@ impl WaitList {
         self.jobs.is_empty()
     }
 
-    /// Inserts the request behind those that are more urgent or came earlier.
+    /// Inserts the request behind those that are more urgent or arrived earlier.
     pub(super) fn insert(&mut self, job: QueuedRequest) {
         self.rows += job.request.rows;
         let place = place_of(&job);
@@ -85,7 +85,7 @@ impl WaitList {
     }
 
     /// Takes the first request and others that fit with it. With `oldest_first`, the batch begins with the
-    /// request that came first, whatever its class.
+    /// request that arrived first, whatever its class.
     pub(super) fn take_batch(&mut self, limits: BatchLimits, oldest_first: bool) -> Vec<QueuedRequest> {
         if oldest_first {
             self.bring_oldest_to_front();

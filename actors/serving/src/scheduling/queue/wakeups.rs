@@ -1,27 +1,27 @@
-//! Decides when a waiting instance is called to help the running ones. Pure.
+//! Decides when a waiting instance is woken to help the running ones. Pure.
 //!
-//! If an instance were called for every request, it would take a row or two as fast as the cores read them.
+//! If an instance were woken for every request, it would take a row or two as fast as the cores read them.
 //! Such runs leave the cores no time to read more, so the batches stay small. With 64 clients and a model
 //! that takes 68 µs for one row and 230 µs for sixteen, this gave 21,000 answers per second; the present rule
-//! gives 40,000. If an instance were called only for as many requests as recent runs had, a core would stay
+//! gives 40,000. If an instance were woken only for as many requests as recent runs had, a core would stay
 //! idle when there are few clients, because all of them wait for the same run.
 
 use std::time::Duration;
 
-/// If an instance is not called at once, it is called after this time unless the answer has arrived.
+/// If an instance is not woken at once, it is woken after this time unless the response has arrived.
 pub(super) const LATER: Duration = Duration::from_millis(1);
 /// A run of its own is worthwhile for one in this many of the requests that wait or run.
 const WORTH_A_RUN: usize = 3;
 /// With each request, the remembered maximum decreases by one part in this many.
 const KEPT: usize = 64;
 
-/// Whether a request calls an instance.
+/// Whether a request wakes an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wakeup {
     /// All instances are busy. The next free one takes the request.
     Nobody,
     Now,
-    /// Called after [`LATER`], unless the request is answered by then.
+    /// Woken after [`LATER`], unless the request is answered by then.
     Later,
 }
 

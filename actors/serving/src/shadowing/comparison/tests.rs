@@ -306,7 +306,7 @@ proptest! {
         prop_assert!(wide >= narrow || wide.is_none(), "{:?} {:?}", wide, narrow);
     }
 
-    /// Top-one and distance give the same result if the answers are swapped.
+    /// Top-one and distance give the same result if the responses are swapped.
     #[test]
     fn agreement_of_rows_is_mutual(
         pairs in prop::collection::vec((0.0..1.0_f32, 0.0..1.0_f32), 2..12),

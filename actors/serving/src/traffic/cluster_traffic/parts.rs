@@ -1,4 +1,4 @@
-//! A whole copy of the cluster's counts as a sequence of messages, for the file and for peers.
+//! A snapshot of the cluster's counts as a sequence of messages, for the file and for peers.
 
 use std::time::Duration;
 
@@ -45,7 +45,7 @@ impl ClusterTraffic {
         (head, boots.chain(ended).chain(sets).chain(intervals))
     }
 
-    /// Puts back the head or one of the parts.
+    /// Restores the head or one of the parts.
     pub(in crate::traffic) fn restore(&mut self, part: &CountsPart) {
         if let Some(head) = &part.head {
             self.log_index = head.log_index;

@@ -1,4 +1,4 @@
-//! Merges pieces of time of one node. Pure.
+//! Merges the time buckets of one node. Pure.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,10 +12,10 @@ use crate::routing::routing_table::VersionId;
 use crate::traffic::latency_sketch::LatencySketch;
 use crate::traffic::windows::{ByVersion, WindowCounts};
 
-/// Most versions of one piece.
+/// Maximum number of versions of one time bucket.
 pub(super) const VERSIONS_MAX: usize = 256;
 
-/// Merges pieces into one for each step, which begins at a multiple of its length.
+/// Merges time buckets into one for each step, which begins at a multiple of its length.
 pub(super) fn thinned<'a>(pieces: impl Iterator<Item = &'a Piece>, step_s: u64) -> Vec<Piece> {
     let mut by_step: BTreeMap<u64, Vec<&Piece>> = BTreeMap::new();
     for piece in pieces {
@@ -24,7 +24,7 @@ pub(super) fn thinned<'a>(pieces: impl Iterator<Item = &'a Piece>, step_s: u64) 
     by_step.into_iter().map(|(start_s, pieces)| merged(start_s, &pieces)).collect()
 }
 
-/// Adds up requests. What machines and streams did is averaged.
+/// Sums the request counts, and averages the metrics of machines and streams.
 pub(super) fn merged(start_s: u64, pieces: &[&Piece]) -> Piece {
     if let [piece] = pieces {
         return Piece { start_s, ..(*piece).clone() };

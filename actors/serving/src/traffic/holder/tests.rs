@@ -100,7 +100,7 @@ impl World {
         self.receive(to, self.message_for(to));
     }
 
-    /// The new leader takes the newer of its own copy and the one of the node that it hears.
+    /// The new leader takes the newer of its own copy and the one of the node that it reaches.
     fn elect(&mut self, leader: usize, heard: usize) {
         self.leader = leader;
         self.term += 1;
@@ -259,7 +259,7 @@ proptest! {
                     if let Some(late) = pick(reports.len()) {
                         world.deliver(&reports[late]);
                         let (to, message) = messages[late].clone();
-                        // A voter fetches the whole from the sender, which would be an earlier leader.
+                        // A voter fetches a snapshot from the sender, which would be an earlier leader.
                         if message.term == world.term {
                             world.receive(to, message);
                         }

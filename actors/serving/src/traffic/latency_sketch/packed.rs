@@ -1,5 +1,5 @@
-//! Latencies in a few dozen bytes, for what is kept for days. Buckets are joined, so a quantile is about 5 %
-//! from the true one at most. Packed sketches of all nodes still merge exactly.
+//! Packs a latency sketch into a few dozen bytes, for history that is kept for days. Buckets are joined, so a
+//! quantile is about 5 % from the true one at most. Packed sketches of all nodes still merge exactly.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ impl LatencySketch {
         bytes
     }
 
-    /// Counts each answer in the middle of its joined buckets. The sum of all latencies is lost.
+    /// Counts each response in the middle of its joined buckets. The sum of all latencies is lost.
     pub(crate) fn unpack(mut bytes: &[u8]) -> Self {
         let mut sketch = Self::default();
         let mut place = 0_usize;

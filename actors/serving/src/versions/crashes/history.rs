@@ -1,6 +1,6 @@
-//! Records which versions have crashed this node's process, and for how long each must rest before it is
-//! loaded again. One crash is forgiven, because a version that fails for a single request is better than
-//! none. With each further crash the rest grows, so that the node serves its other versions in between.
+//! Records which versions have crashed this node's process, and the cooldown before each is loaded again. The
+//! first crash has no cooldown, because a version that fails for a single request is better than none. Each
+//! further crash lengthens it, so that the node serves its other versions in between.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -12,13 +12,13 @@ use starling_engine::VersionKey;
 use starling_raft::atomic_file;
 
 const REMEMBERED: Duration = Duration::from_secs(24 * 60 * 60);
-/// Most crashes that are remembered. Older ones are forgotten.
+/// Maximum number of crashes that are remembered. Older ones are forgotten.
 const CRASHES_MAX: usize = 1_000;
 const FORGIVEN: usize = 1;
 const FIRST_REST: Duration = Duration::from_secs(30);
 const LONGEST_REST: Duration = Duration::from_secs(60 * 60);
 
-/// A crash of the process: when it was noticed, the signal, and the version that was at work.
+/// A crash of the process: when it was noticed, the signal, and the version that was running.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Crash {
     /// Time since 1970.
@@ -34,7 +34,7 @@ pub(crate) struct Cooldown {
     pub(crate) reason: String,
 }
 
-/// Versions that must rest, because they crashed earlier processes of this node.
+/// Versions that are in a cooldown, because they crashed earlier processes of this node.
 #[derive(Debug, Default)]
 pub struct CrashHistory {
     rests: BTreeMap<VersionKey, Cooldown>,
@@ -61,15 +61,15 @@ impl CrashHistory {
         Self { rests: rests(&crashes, now, Instant::now()) }
     }
 
-    /// Returns the rest of a version that must not be loaded now; else `None`.
+    /// Returns the cooldown of a version that must not be loaded now; else `None`.
     pub(crate) fn cooldown(&self, version: &VersionKey, now: Instant) -> Option<&Cooldown> {
         self.rests.get(version).filter(|rest| rest.until > now)
     }
 }
 
 impl Crash {
-    /// Parses a line as the witness writes it, `SIGNAL MODEL ORDINAL`, or with the time before it. A crash
-    /// without a time has just happened.
+    /// Parses a line as the signal handler writes it, `SIGNAL MODEL ORDINAL`, or with the time before it. A
+    /// crash without a time has just happened.
     fn parse(line: &str, now: Duration) -> Option<Self> {
         let mut fields: Vec<&str> = line.split(' ').collect();
         let at = match fields.len() {
@@ -88,7 +88,7 @@ impl Crash {
     }
 }
 
-/// Returns the crashes that still matter, the oldest first. If the time of a crash lies in the future, the
+/// Returns the crashes that still matter, the oldest first. If the time of a crash is in the future, the
 /// clock was set back, and the crash counts as just now.
 fn remembered(text: &str, now: Duration) -> Vec<Crash> {
     let mut crashes: Vec<Crash> = text.lines().filter_map(|line| Crash::parse(line, now)).collect();
@@ -142,7 +142,7 @@ mod tests {
         VersionKey { model: model.parse().unwrap(), ordinal: Ordinal::new(ordinal) }
     }
 
-    /// Seconds for which version 3 of `digits` rests.
+    /// The cooldown of version 3 of `digits`, in seconds.
     fn rest_seconds(text: &str) -> Option<u64> {
         let instant = Instant::now();
         let rests = rests(&remembered(text, NOW), NOW, instant);

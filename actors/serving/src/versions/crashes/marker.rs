@@ -1,5 +1,5 @@
-//! Writes down, at the very end of the process, for which version the dying thread was at work. This costs a
-//! run some nanoseconds, because the name is copied into a variable of the thread.
+//! A signal handler that records which version the crashing thread was running. This costs a run some
+//! nanoseconds, because the name is copied into a thread-local variable.
 //!
 //! The handler does only what POSIX allows in a signal handler: it reads data that is ready, writes once, and
 //! restores the action that was there before, which then ends the process as usual.
@@ -49,7 +49,7 @@ impl CrashSuspect {
         suspect
     }
 
-    /// Marks this thread as at work for the version, until the result is dropped.
+    /// Marks this thread as running the version, until the result is dropped.
     pub(crate) fn is_working(&self) -> CrashGuard {
         CrashGuard { before: AT_WORK.replace(*self) }
     }
@@ -66,7 +66,7 @@ impl Drop for CrashGuard {
     }
 }
 
-/// Lets the end of the process be written to `file` from now on. Only the first call in a process counts.
+/// Installs the handler that records a crash in `file`. Only the first call in a process counts.
 pub(super) fn install(file: &Path) -> io::Result<()> {
     let file = File::options().create(true).append(true).open(file)?;
     if FILE.set(file).is_err() {

@@ -1,5 +1,5 @@
 //! Handles versions that crash the whole process, because native code reads invalid memory or aborts. The
-//! [`marker`] writes down the version that is at work in that moment. The next process reads it in its
+//! [`marker`] writes down the version that is running in that moment. The next process reads it in its
 //! [`history`], and does not load that version again at once.
 
 mod history;

@@ -1,5 +1,5 @@
-//! Explains answers of a loaded version behind all requests: on threads that run only while no other thread
-//! wants their core, and with runs that begin only while no request waits.
+//! Explains predictions of a loaded version at the lowest priority. Its threads run only on otherwise idle
+//! cores, and its model runs start only while no request waits.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -22,11 +22,11 @@ use crate::scheduling::local::core;
 use crate::scheduling::queue::{Arrival, ArrivalKind, COPY_CLASS};
 use crate::versions::served_version::ServedVersion;
 
-/// Most requests of this node that are explained at the same time. The others wait.
+/// Maximum number of requests of this node that are explained at the same time. The others wait.
 const EXPLAINED_AT_ONCE_MAX: usize = 4;
-/// Most rows of a request that is explained. Each has a factor for every input.
+/// Maximum number of rows of a request that is explained. Each has a factor for every input.
 const EXPLAINED_ROWS_MAX: i64 = 1_000;
-/// Pause before a run that had to give way to requests is tried again.
+/// Pause before a run that had to yield to requests is tried again.
 const TRY_AGAIN: Duration = Duration::from_millis(2);
 
 static TURNS: Semaphore = Semaphore::const_new(EXPLAINED_AT_ONCE_MAX);
@@ -48,9 +48,9 @@ impl LoadedVersion {
         in_background(open).await.unwrap_or_else(|panic| Err(ExplainerError::Model(panic.to_string())))
     }
 
-    /// Explains the answer to each row of a request that this version can answer. The same request and `seed`,
-    /// which is made of the decision's id, have the same factors. Fails with `DeadlineExceeded` if it is not
-    /// finished by the deadline.
+    /// Explains the prediction for each row of a request that this version can answer. The same request and
+    /// `seed`, which is made of the decision's id, have the same factors. Fails with `DeadlineExceeded` if it
+    /// is not finished by the deadline.
     pub async fn explain(
         &self,
         explainer: Arc<Explainer>,
@@ -61,7 +61,7 @@ impl LoadedVersion {
         let request = checked(&self.version, request)?;
         let version = Arc::clone(&self.version);
         let explained = async move {
-            // The thread keeps the turn, even if nobody waits for it any more.
+            // The thread keeps the permit, even if the caller has stopped waiting.
             let turn = TURNS.acquire().await;
             let explain = move || {
                 let _turn = turn;
@@ -131,8 +131,8 @@ fn explain_here(
     explainer.explain(request, seed, &mut ModelRunner { rows_max, call_time_max, run: &mut run })
 }
 
-/// Ends explanations for good once one of their runs has cost the model its process. A few more such runs would
-/// make the node give the version up, and predictions would fail. The lock lets one of them run at a time.
+/// Disables explanations once one of their runs has killed the model's process. A few more such runs would make
+/// the node give the version up, and predictions would fail. The lock lets one of them run at a time.
 fn unless_halted<T>(
     version: &ServedVersion,
     explainer: &Explainer,

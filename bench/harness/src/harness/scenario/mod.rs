@@ -27,7 +27,7 @@ use clap::ValueEnum;
 
 use super::contest::{Bench, ScenarioResult};
 
-/// One of them.
+/// A benchmark scenario.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Scenario {
     Tiny,

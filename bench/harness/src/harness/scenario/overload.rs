@@ -85,7 +85,7 @@ fn make_slow_enough(bench: &Bench) -> Result<f64> {
     bail!("a row of {LAYERS_MAX} layers takes less than {COMPUTE_MIN_US} µs here")
 }
 
-/// Returns the number of clients with the most answers per second, by the median of several measurements.
+/// Returns the number of clients with the most responses per second, by the median of several measurements.
 /// Numbers with which requests are refused do not count, because those clients ask again at once.
 fn clients_at_peak(bench: &Bench, starling: &mut Starling<'_>) -> Result<usize> {
     let mut rates = CLIENTS_TRIED.map(|clients| (clients, Some(Vec::new())));

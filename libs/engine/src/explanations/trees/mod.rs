@@ -1,5 +1,5 @@
-//! Factors of tree ensembles, exactly. They add up to the score before its last transformation: for a
-//! probability, the logarithm of the odds.
+//! Exact SHAP values for tree ensembles. They add up to the score before the link function: for a
+//! probability, the log-odds.
 
 mod shapley;
 #[cfg(test)]
@@ -35,7 +35,7 @@ use crate::session::ModelSession;
 use crate::session_options::SessionOptions;
 use crate::time_limit::with_time_limit;
 
-/// Rows on which the trees must answer what the model answers.
+/// Number of rows on which the trees must reproduce the model's predictions.
 const TRIED_ROWS: usize = 100;
 /// Longest time of that trial.
 const TRIAL_TIME_MAX: Duration = Duration::from_secs(10);
@@ -48,7 +48,7 @@ type Categories = Vec<(usize, CategoryCodes)>;
 /// How the trees get their features.
 #[derive(Debug)]
 enum Features {
-    /// The features are the columns. A number may stand for a missing value.
+    /// The features are the columns. A number may represent a missing value.
     Columns(Categories, Option<f32>),
     /// The plan of a Python model makes them, each from one of these columns.
     Planned(Box<Plan>, Vec<usize>),
@@ -80,7 +80,8 @@ impl PreparedTrees {
         let (mut trees, features) = match (read_booster(path), runtime.plan_file()) {
             (Some(booster), _) => of_booster(booster, signature, background)?,
             (None, Some(file)) => {
-                // Explanations of a Python model add up to the answer itself. Those of a compiled file do not have to.
+                // Explanations of a Python model add up to the prediction itself. Those of a compiled file do not have
+                // to.
                 let is_file = matches!(ModelKind::new(path), Ok(ModelKind::Trees));
                 of_plan(file, background, output)
                     .filter(|(trees, _)| is_file || trees.link == Link::Identity)?
@@ -136,7 +137,7 @@ impl PreparedTrees {
         self.trees.predict(row)
     }
 
-    /// Shares one score of a row out among the columns.
+    /// Computes each column's SHAP value for one score of a row.
     pub(super) fn share_out(&self, row: &[f64], element: usize, columns: &Columns) -> ShapValues {
         let score = self.trees.scores[element];
         let trees = &self.trees;

@@ -1,8 +1,9 @@
-//! Shapley values of one sum of an ensemble, exactly, for a row against all rows of a background at once. Pure.
+//! Exact Shapley values for one score of an ensemble, for a row against all background rows at once. Pure.
 //!
-//! On the way to a leaf, a column decides nothing for as long as the row and a background row go the same way.
-//! Where they part, each branch is followed with the column of the one that takes it. So a leaf is reached by
-//! the coalitions that have some columns and lack some others, and [`ShapleyWeights`] says what it counts for each.
+//! On the path to a leaf, a column has no effect while the row and a background row take the same branch. Where
+//! they diverge, both branches are followed, each with the column's value from the row that takes it. So a leaf is
+//! reached by the coalitions that include some columns and exclude some others, and [`ShapleyWeights`] gives its
+//! weight for each.
 
 use std::ops::Add;
 
@@ -32,7 +33,7 @@ pub(super) struct ShapleyWalk<'a> {
     pub sum: usize,
 }
 
-/// The columns on the way to the current split.
+/// The columns on the path to the current split.
 struct DecisionPath {
     sides: Vec<Side>,
     from_row: usize,
@@ -41,7 +42,7 @@ struct DecisionPath {
     values: Vec<f64>,
 }
 
-/// Share of the leaves below a split in the value of a column, by the column's side on the way.
+/// Share of the leaves below a split in the value of a column, by the column's side on the path.
 #[derive(Debug, Clone, Copy, Default)]
 struct Below {
     for_row: f64,

@@ -1,4 +1,5 @@
-//! Holds the factors of made-up trees against all coalitions, and measures them.
+//! Compares the factors of synthetic trees with a brute-force result over all coalitions, and measures their
+//! speed.
 
 use std::convert::Infallible;
 

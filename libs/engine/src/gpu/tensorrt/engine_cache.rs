@@ -1,4 +1,4 @@
-//! Keeps the folders in which TensorRT stores its engines within a size.
+//! Limits the size of TensorRT's engine cache on disk.
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -6,7 +6,7 @@ use std::{fs, io};
 
 use sha2::{Digest, Sha256};
 
-/// The engines that are being built come on top.
+/// Engines that are being built do not count toward this limit.
 const BYTES_MAX: u64 = 10 << 30;
 const FOLDERS_MAX: usize = 1_000;
 

@@ -31,8 +31,8 @@ pub(crate) struct EnginePlan {
 }
 
 impl EnginePlan {
-    /// `model` is a path in the node's store, which has the model's digest in it. The error says why there is no profile.
-    /// Blocking.
+    /// `model` is a path in the node's store, which has the model's digest in it. The error explains why there is no
+    /// profile. Blocking.
     pub(crate) fn new(
         runtime: &EngineContext,
         model: &Path,

@@ -131,7 +131,7 @@ impl ShapeProfile {
         self.0.get(input).map(|range| range.0[1].as_slice())
     }
 
-    /// Says why the engine cannot take this shape.
+    /// Explains why the engine cannot take this shape.
     pub(crate) fn refusal(&self, input: &str, shape: &[i64]) -> Option<String> {
         let [min, _, max] = &self.0.get(input).filter(|range| !range.contains(shape))?.0;
         let [shape, min, max] = [shape, min.as_slice(), max.as_slice()].map(text);

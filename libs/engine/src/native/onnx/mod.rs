@@ -1,5 +1,5 @@
 //! Moves an ONNX graph that is only a tree ensemble to the tree engine, if both engines give the same outputs for
-//! rows that lie on and beside its thresholds.
+//! rows that are on and next to its thresholds.
 
 pub(crate) mod operator;
 pub(crate) mod source;

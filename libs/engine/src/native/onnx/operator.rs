@@ -1,6 +1,6 @@
 //! Reads an ensemble from the attributes of its operator. `TreeEnsembleClassifier` and `TreeEnsembleRegressor`
 //! list the nodes of all trees, with the leaves among them. `TreeEnsemble`, which replaces both, lists splits
-//! and leaves apart.
+//! and leaves separately.
 
 use std::collections::HashMap;
 
@@ -21,8 +21,8 @@ const FP32: i32 = 1;
 const UINT8: i32 = 2;
 const FP64: i32 = 11;
 
-/// Returns `None` if the operator is no ensemble, or has attributes that are not understood here. `columns` has
-/// the column of each of its features.
+/// Returns `None` if the operator is not an ensemble, or has attributes that are not understood here. `columns`
+/// has the column of each of its features.
 pub(crate) fn read(node: &NodeProto, columns: &[usize]) -> Option<Ensemble> {
     let attributes = Attributes(&node.attribute);
     match node.op_type.as_str() {

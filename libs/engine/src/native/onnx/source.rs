@@ -10,9 +10,9 @@ use crate::onnx::onnx_messages::{GraphProto, NodeProto};
 const PASSED_ON_BY: [&str; 8] =
     ["ArgMax", "ArrayFeatureExtractor", "Cast", "Identity", "Mul", "Reshape", "Squeeze", "ZipMap"];
 
-/// Most features of an ensemble.
+/// Maximum number of features of an ensemble.
 const FEATURES_MAX: usize = 1 << 16;
-/// Most operators between an input and the ensemble. They are followed by recursion.
+/// Maximum number of operators between an input and the ensemble. They are followed by recursion.
 const DEPTH_MAX: usize = 64;
 
 /// Number of FP32 among the element types of ONNX.

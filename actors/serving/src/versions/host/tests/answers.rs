@@ -1,4 +1,4 @@
-//! Tests the answers for every type, in raw and typed form.
+//! Tests the responses for every type, in raw and typed form.
 
 use bytes::Bytes;
 use starling_domain::models::{InstanceMode, VersionSettings};
@@ -10,7 +10,7 @@ use crate::versions::testing::{
     fp32_bytes, fp32_values, host, host_for_a_core, int64_bytes, int64_values, load, on_a_core, raw_request,
 };
 
-/// Returns the answer, after checking that both kinds of instances give the same one, equal in every bit.
+/// Returns the response, after checking that both kinds of instances give the same one, equal in every bit.
 async fn answer(model: &str, request: ModelInferRequest) -> ModelInferResponse {
     let host = host().await;
     let version = load(&host, model, VersionSettings::default()).await;

@@ -51,7 +51,7 @@ async fn an_idle_instance_begins_once_all_that_have_arrived_on_a_core_are_in_lin
     let settings =
         VersionSettings { mode: InstanceMode::Dedicated, max_batch: 16, ..VersionSettings::default() };
     for _ in 0..20 {
-        // Each round needs a version of its own, because each request calls the instance, and a call of the
+        // Each round needs a version of its own, because each request wakes the instance, and a call of the
         // round before may come late.
         let host = host_for_a_core().await;
         let version = load(&host, "identity_fp32", settings).await;

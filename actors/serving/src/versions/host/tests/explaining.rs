@@ -1,4 +1,4 @@
-//! Tests that answers are explained, and that explanations let requests go first.
+//! Tests that predictions are explained, and that explanations let requests go first.
 
 use starling_domain::models::InstanceMode;
 use starling_engine::explanations::{Attribution, Explainer, FactorOptions, Scale};

@@ -185,7 +185,7 @@ async fn what_only_the_run_knows_and_what_needs_no_input_is_answered() {
     let response = answer("nonzero", raw_request("x", "FP32", &[1, 3], fp32_bytes(&[0.0; 3]))).await;
     assert_eq!(response.outputs[0].shape, [2, 0]);
 
-    // The answer is raw, as the usual clients read it.
+    // The response is raw, as the usual clients read it.
     let response = answer("no_inputs", ModelInferRequest::default()).await;
     assert_eq!(response.outputs[0].shape, [3]);
     assert_eq!(response.raw_output_contents[0].len(), 3 * 8);
