@@ -84,12 +84,12 @@ class Shapes(Bad):
     def test_ten_thousand_tiny_inputs(self):
         many = [tensor(name=f"x{number}", shape=[1], data=[1]) for number in range(10_000)]
         self.assertIn("unexpected inference input 'x0'", self.refused_rest({"inputs": many}))
-        self.assertIn("came twice", self.refused_rest({"inputs": [tensor()] * 10_000}))
+        self.assertIn("was sent twice", self.refused_rest({"inputs": [tensor()] * 10_000}))
         request = service_pb2.ModelInferRequest(model_name="identity")
         for _ in range(10_000):
             request.inputs.add(name="x", datatype="FP32", shape=[1, 4])
             request.raw_input_contents.append(bytes(16))
-        self.assertIn("came twice", self.refused_grpc(request))
+        self.assertIn("was sent twice", self.refused_grpc(request))
 
     def test_millions_of_inputs_of_two_bytes_each(self):
         # Hundreds of bytes each in memory: four million would be more than a GiB.

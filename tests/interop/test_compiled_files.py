@@ -128,7 +128,7 @@ class CompiledFiles(NativeTest):
     def test_a_damaged_file_and_another_engine_are_refused(self):
         damaged = self.folder / "damaged.starling"
         damaged.write_bytes(self.compiled.read_bytes()[:-100])
-        self.assertIn("the compiled model is damaged", self.node.attempt("model", "push", "bad", damaged).stderr)
+        self.assertIn("the compiled model is corrupt", self.node.attempt("model", "push", "bad", damaged).stderr)
         refused = self.node.attempt("model", "push", "bad", self.compiled, "--engine", "python")
         self.assertIn("runs only in the native engine", " ".join(refused.stderr.split()))
 

@@ -133,7 +133,7 @@ class StartTest(unittest.TestCase):
         for device, library in [("cuda:0", "libonnxruntime_providers_cuda.so"), ("tensorrt:0", "libonnxruntime_providers_tensorrt.so")]:
             said = self.start("--devices", f"{device},cpu")
             self.assertIn(f"device {device} cannot be used: {library} is not in", said)
-        self.assertIn("'gpu' is no device; write cpu, cuda:NUMBER or tensorrt:NUMBER", self.start("--devices", "gpu"))
+        self.assertIn("'gpu' is not a device; write cpu, cuda:NUMBER or tensorrt:NUMBER", self.start("--devices", "gpu"))
 
 
 if __name__ == "__main__":

@@ -68,7 +68,7 @@ class Factors(unittest.TestCase):
         _, told = self.explained(node, self.row(CASE["rows"][0]), factors=2)
         self.assertEqual([factor["input"] for factor in told["rows"][0]["factors"]], ["X[4]", "X[2]"])
         status, refused = node.infer("credit", {"parameters": {"factors": "some"}, "inputs": self.row(CASE["rows"][0])})
-        self.assertEqual((status, refused["error"]), (400, "parameter 'factors' must be a whole number, 0 or more, or true"))
+        self.assertEqual((status, refused["error"]), (400, "parameter 'factors' must be an integer, 0 or more, or true"))
 
         [mean] = json.loads(node.run("factors", "credit", "-o", "json"))["versions"]
         self.assertEqual((mean["label"], mean["background"]), ("v1", told["background"]))

@@ -89,7 +89,7 @@ class FullDisk(unittest.TestCase):
         filling.write_bytes(bytes(free.f_bavail * free.f_frsize - (16 << 20)))
         status, answer = node.infer("audited", ask)
         self.assertEqual(status, 503, answer)
-        self.assertIn("the answer is held back, because this model's predictions must be recorded", answer["error"])
+        self.assertIn("the response is withheld, because this model's predictions must be recorded", answer["error"])
         self.assertEqual(node.infer("other", ask)[0], 200)
         eventually("it is counted", lambda: node.metric('starling_unrecorded_predictions_total{reason="disk"}') == 2)
         filling.unlink()

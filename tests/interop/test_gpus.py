@@ -231,7 +231,7 @@ class Gpus(WithGpus):
         for flags, reason in [
             (["--fp16"], "fp16 needs TensorRT"),
             (["--shapes", "x=1,2,3"], "shapes needs TensorRT"),
-            (["--shapes", "z=1,2,3"], "'z', which is no input"),
+            (["--shapes", "z=1,2,3"], "'z', which is not an input"),
             (["--shapes", "x=1x1,2x2,3x3"], "does not fit the input's shape [-1]"),
             (["--shapes", "x=1,4,3"], "must be the smallest, the usual and the largest"),
             (["--shapes", "x=1,2,3", "--max-batch", "4"], "allows 3 rows"),

@@ -33,7 +33,7 @@ CLASS = "class Doubler:\n    n_features_in_ = 2\n    def predict(self, rows):\n 
 DOUBLED = {"output": 2 * ROWS.age}
 SAVE = "import {0}\nwith open('model.pkl', 'wb') as file:\n    {0}.dump(Doubler(), file)\n"
 CODE = "sample = [[1.0, 2.0]]\ndef predict(rows):\n    return [FACTOR * row[0] for row in rows]\n"
-OF_NOTEBOOK = "move them into a module beside it.* push the folder that has both; or save it with (\\w+)"
+OF_NOTEBOOK = "move them into a module next to it.* push the folder that has both; or save it with (\\w+)"
 
 
 class Hints(NativeTest):
@@ -169,7 +169,7 @@ class Hints(NativeTest):
             ({"weights.pkl": {2.0}}, "push a folder with model.py", "rows.age * min(load('weights.pkl'))", DOUBLED),
             (
                 {"scaler.pkl": SCALER, "model.pkl": MODEL},
-                "a model.py beside them",
+                "a model.py next to them",
                 "load('model.pkl').predict(load('scaler.pkl').transform(rows))",
                 {"output": OF_STEPS["label"]},
             ),

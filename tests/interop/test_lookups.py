@@ -257,7 +257,7 @@ class Requests(LookupTest):
         status, answer = first.infer(
             "churn", {"inputs": [{"name": "customer_id", "datatype": "FP32", "shape": [1], "data": [1.5]}]}
         )
-        self.fails((status, answer["error"]), 400, "lookup 'customers'", "one string or one whole number")
+        self.fails((status, answer["error"]), 400, "lookup 'customers'", "one string or one integer")
         status, _, answer = post("churn", [{"customer_id": "18"}] * 10_001)
         self.fails((status, answer["error"]), 400, "at most 10000")
 

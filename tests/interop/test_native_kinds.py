@@ -177,7 +177,7 @@ class Steps(KindTest):
         for encoder, reason in [
             (category_encoders.CountEncoder(min_group_size=20), "has `min_group_size`"),
             (category_encoders.TargetEncoder(composite_cols=[("plan", "branch")]), "has `composite_cols`"),
-            (category_encoders.CountEncoder(handle_unknown=7), "has a `handle_unknown` that is no string"),
+            (category_encoders.CountEncoder(handle_unknown=7), "has a `handle_unknown` that is not a string"),
             (category_encoders.HashingEncoder(max_process=1), "is of the class category_encoders.hashing"),
         ]:
             self.assert_step_stays_in_python(TABLE, [encoder], reason)

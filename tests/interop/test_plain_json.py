@@ -109,7 +109,7 @@ class BadInput(unittest.TestCase):
             ({**good, "incom": SECRET}, "row 1, field 'incom': the model has no such field"),
             ([good, {**good, "income": f"{SECRET} EUR"}], "row 2, field 'income': expected a number, got a string"),
             ([good, {**good, "plan": float(SECRET)}], "row 2, field 'plan': expected a string"),
-            ({**good, "age": float(f"{SECRET}.5")}, "row 1, field 'age': expected a whole number, got a fraction"),
+            ({**good, "age": float(f"{SECRET}.5")}, "row 1, field 'age': expected an integer, got a fraction"),
             ([good, {**good, "age": None}], "row 2, field 'age': is null, but this input cannot be missing"),
             ({"instances": [good, {**good, "plan": None}]}, "row 2, field 'plan': is null"),
             ([{"age": 1, "plan": SECRET}] * 2, "row 1, field 'income': is missing"),

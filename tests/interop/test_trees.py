@@ -111,7 +111,7 @@ class XgboostFiles(TreeEngineTest):
     def test_a_damaged_file_is_refused_with_the_cause(self):
         file = self.saved(train({}, NUMBERS, "number"))
         file.write_bytes(file.read_bytes()[:-999])
-        self.assertIn("the XGBoost model is damaged: the file is truncated", self.refusal("model", "push", "cut", file))
+        self.assertIn("the XGBoost model is corrupt: the file is truncated", self.refusal("model", "push", "cut", file))
 
     def test_a_model_that_needs_python_says_why(self):
         linear = self.saved(train({"booster": "gblinear"}, NUMBERS, "number"))

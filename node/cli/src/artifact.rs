@@ -487,9 +487,9 @@ mod tests {
         let keras = folder.path().join("churn.h5");
         std::fs::write(&keras, b"\x89HDF\r\n\x1a\n\0").unwrap();
         let reason = refusal(&keras, &[]);
-        assert!(reason.contains("churn.h5: the file is no ONNX model: it is a Keras file"), "{reason}");
+        assert!(reason.contains("churn.h5: the file is not an ONNX model: it is a Keras file"), "{reason}");
         let reason = refusal(&testdata("truncated.onnx"), &[]);
-        assert!(reason.contains("truncated.onnx: the file is cut off"), "{reason}");
+        assert!(reason.contains("truncated.onnx: the file is truncated"), "{reason}");
     }
 
     #[test]

@@ -159,7 +159,7 @@ mod tests {
         };
         assert_eq!(
             refused(&["gpu"]),
-            "key 'devices': 'gpu' is no device; write cpu, cuda:NUMBER or tensorrt:NUMBER"
+            "key 'devices': 'gpu' is not a device; write cpu, cuda:NUMBER or tensorrt:NUMBER"
         );
         assert_eq!(
             refused(&["cuda:0", "cuda"]),

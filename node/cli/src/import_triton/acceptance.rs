@@ -55,8 +55,8 @@ mod tests {
                 &model,
                 "(--max-queue-delay) is 99999999.999999s; at most 1s",
             ),
-            ("digits", "", b"PK\x03\x04", "version 1: the file is no ONNX model: it is a ZIP archive"),
-            ("digits", "", b"", "version 1: the file is no ONNX model: it is empty"),
+            ("digits", "", b"PK\x03\x04", "version 1: the file is not an ONNX model: it is a ZIP archive"),
+            ("digits", "", b"", "version 1: the file is not an ONNX model: it is empty"),
         ] {
             let reason = refusal(name, config, file).expect(expected);
             assert!(reason.contains(expected), "{reason} should contain {expected}");
